@@ -81,6 +81,7 @@ from worker_agent.tasks.dispatcher.rpc.service import TaskService
 from worker_agent.tasks.journal.collector import Collector
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.tasks.schedule_service import ScheduleService
+from worker_agent.tasks.sources.host import Sources
 from worker_agent.tasks.state_access import check_access
 from worker_agent.tasks.timers.host import Timers, send_locally
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
@@ -251,7 +252,7 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
-        loops = self._collector, self._upkeep, self._timers, self._blob_collector
+        loops = self._collector, self._upkeep, self._timers, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
@@ -386,6 +387,7 @@ class WorkerAgent:
         local = Journals(partial(send_locally, self._state.core), self._cluster_clock)
         self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
         self._state.core.on_write = self._timers.on_write
+        self._sources = Sources(self._config.tasks.sources, self._shards, self._cluster.task_router)
         self._tokens = TokenVerifier(self._cluster.internal.sync_tokens, self._clock, masters.digests)
         callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
         intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
@@ -532,6 +534,7 @@ class WorkerAgent:
         metrics.confinement_gaps.extend(self._confinement.gaps)
         if self._executor is not None and (gap := self._executor.sandboxes.gap):
             metrics.confinement_gaps.append(gap)
+        metrics.source_problems.extend(self._sources.problems)
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms
@@ -585,7 +588,7 @@ class WorkerAgent:
             is_stopping=self._stop.is_set(),
             checks=self._probes.checks if self._probes else {},
             dependencies=self._probes.dependencies if self._probes else {},
-            task_problems=(self._dispatchers.problem, self._executor.problem if self._executor else ""),
+            executor_problem=self._executor.problem if self._executor else "",
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:

@@ -1590,6 +1590,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Requests per second that admission control recently rejected or dropped as expired."""
     clock_skew_ms: int = 0
     """How far its wall clock is ahead of the cluster's time; 0 while within raft.clock_offset_warn_s."""
+    source_problems: Sequence[str] = field(default_factory=list)
+    """Why the sources that it consumes make no progress."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1895,7 +1897,7 @@ class WakeCondition(Record, proto="task.WakeCondition"):
     is_committed: bool = False
     """It is at a commit point, so its user's next serial task may run."""
     steps: int = 0
-    """The length of its journal's step log. A longer one shows that a restore or a broker has rewound the record."""
+    """The length of its journal's step log. A longer one shows that a restore has rewound the record."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1924,7 +1926,7 @@ class Interruption(Record, proto="task.Interruption"):
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class Task(Record, proto="task.Task"):
-    """A task record. Backends store this message."""
+    """A task record."""
 
     id: str = ""
     """Opaque and safe in URLs."""
@@ -2220,6 +2222,8 @@ class ErrorDetail(Record, proto="cluster.ErrorDetail"):
     """Name of the gRPC status code, for errors that are embedded in a response."""
     retry_after_ms: int = 0
     """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
+    is_user_limit: bool = False
+    """With QueueFull and QuotaExceeded: the limit is the user's own, and not one that users share."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

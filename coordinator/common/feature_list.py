@@ -162,7 +162,7 @@ FEATURES: tuple[Feature, ...] = (
                 "pools", "coordinator.features.tasks.cli.pools:pools", "Inspect task pools and their instances."
             ),
         ),
-        event_kinds=("app", "broker"),
+        event_kinds=("app",),
     ),
     Feature(
         "schedules",

@@ -14,7 +14,7 @@ from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.servers import brokers
-from tests.support.servers.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
+from tests.support.servers.brokers import RABBITMQ, RabbitServer, RedisServer
 from tests.support.servers.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.servers.postgres import PostgresServer, running_postgres
 from tests.support.servers.programs import BUBBLEWRAP, require_chromium, require_program
@@ -109,13 +109,6 @@ def redis(redis_binary: Path, tmp_path: Path) -> Iterator[RedisServer]:
     """Run a Redis server for one test."""
     with brokers.running(RedisServer(redis_binary, tmp_path)) as server:
         yield server
-
-
-@pytest.fixture(scope="session")
-def redis_cluster(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
-    """Run a shared Redis Cluster. A test that kills it must restart it."""
-    with brokers.running(RedisCluster(redis_binary, tmp_path_factory.mktemp("redis"))) as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""Random histories of the dispatcher's state machine, with crashes, lost frames and a broker that duplicates."""
+"""Random histories of the dispatcher's state machine, with crashes and lost frames."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ class DispatcherHistory(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.pool = MachineDriver()
-        self.brokered: list[str] = []
         self.history: list[tuple[str, TaskAssignment]] = []
         """Every assignment ever made. Reports are drawn from it, so many are stale or repeated."""
         self.final: dict[str, Task] = {}
@@ -37,9 +36,8 @@ class DispatcherHistory(RuleBasedStateMachine):
     def is_connected(self, name: str) -> bool:
         return name in self.pool.machine.instances and self.pool.machine.instances[name].is_connected
 
-    @initialize(brokered=st.sampled_from([[], ["high", "normal"]]))
-    def start(self, brokered: list[str]) -> None:
-        self.brokered = brokered
+    @initialize()
+    def start(self) -> None:
         self.fail_over(0)
         self.pool.attach("w1", SLOTS)
 
@@ -92,11 +90,6 @@ class DispatcherHistory(RuleBasedStateMachine):
         for task in list(self.pool.stored)[index : index + 1]:
             self.pool.turn(partial(self.pool.machine.cancel, task), task)
 
-    @rule()
-    def deliver(self) -> None:
-        for queue in self.brokered:
-            self.pool.turn(partial(self.pool.machine.table.deliver, queue, list(self.pool.stored)))
-
     @rule(seconds=st.sampled_from([0.5, 3, 13]))
     def wait(self, seconds: float) -> None:
         self.pool.wait(seconds)
@@ -104,7 +97,7 @@ class DispatcherHistory(RuleBasedStateMachine):
     @rule(skew_s=st.sampled_from([0, -2, 2]))
     def fail_over(self, skew_s: float) -> None:
         self.pool.clock.step_wall(skew_s)
-        self.pool.restart(brokered_queues=self.brokered)
+        self.pool.restart()
 
     @invariant()
     def check(self) -> None:
@@ -142,7 +135,6 @@ class DispatcherHistory(RuleBasedStateMachine):
                 return
             self.report(0, "SUCCEEDED")
             self.wait(1)
-            self.deliver()
         raise AssertionError({task: self.pool.reason(task) for task in self.pool.machine.table.entries})
 
 

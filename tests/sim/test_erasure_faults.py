@@ -13,7 +13,7 @@ import pytest
 
 from tests.sim.journal.erasure import ERASE_EVENTS, ErasureWorld, MessageErasureWorld, OutboxErasureWorld
 from tests.sim.journal.messages import Conversation
-from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario
+from tests.sim.journal.world import DELAYS_S, PROCESS_EVENTS, Fault, Scenario
 
 Case = tuple[type[ErasureWorld], Scenario]
 
@@ -23,7 +23,7 @@ CASES: dict[str, Case] = {
     "same key": (ErasureWorld, Scenario(is_keyed=True)),
     "wait": (ErasureWorld, Scenario(wait_s=20)),
     "dead letter": (ErasureWorld, Scenario(fails_once=True, attempts_max=1)),
-    "redis": (ErasureWorld, Scenario(is_on_redis=True, fails_once=True)),
+    "retry": (ErasureWorld, Scenario(fails_once=True)),
     "outbox": (OutboxErasureWorld, Scenario()),
     "taken message": (MessageErasureWorld, Conversation(sleep_s=8)),
 }
@@ -54,7 +54,6 @@ def erasures(case: Case) -> list[Fault]:
 def play_pairs(case: Case, count: int) -> None:
     rng = random.Random(1)
     events = ("", *(each for each in PROCESS_EVENTS if each != "cancel"))
-    events += tuple(each for each in BROKER_EVENTS if case[1].is_on_redis and "cancel" not in each)
     for first in rng.choices(erasures(case), k=count):
         later = faults_at(range(first.message + 1, len(play(case, first).messages)), events)
         play(case, first, *rng.sample(later, min(1, len(later))))
@@ -73,12 +72,6 @@ def test_an_instance_still_holds_the_old_attempt_of_a_reused_id() -> None:
     messages = play(case).messages
     last_reply = max(at for at in range(messages.index("erase rows")) if messages[at] == "report reply")
     play(case, Fault(last_reply, "very late", "erase"))
-
-
-def test_a_broker_brings_back_an_erased_task() -> None:
-    """The next dispatcher deletes it again."""
-    case = CASES["redis"]
-    play(case, Fault(play(case).messages.index("erase tasks reply") + 1, event="rewind fully"))
 
 
 @each_case

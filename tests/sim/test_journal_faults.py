@@ -13,20 +13,18 @@ from functools import cache
 import pytest
 
 from tests.sim.journal.sweeps import PAIRS, SEED, choose
-from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, SUCCEEDED
+from tests.sim.journal.world import DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
+from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
 
 SCENARIOS = {
     "turn": Scenario(),
-    "retry": Scenario(fails_once=True, is_on_redis=True),
+    "retry": Scenario(fails_once=True),
     "last_attempt": Scenario(has_steps=False, attempts_max=1),
-    "last_attempt_on_redis": Scenario(has_steps=False, attempts_max=1, is_on_redis=True),
     "replay": Scenario(fails_once=True, attempts_max=1, is_keyed=True, is_replayed=True),
-    "replay_on_redis": Scenario(fails_once=True, attempts_max=1, is_replayed=True, is_on_redis=True),
-    "cancel": Scenario(first_event="cancel", is_on_redis=True),
+    "cancel": Scenario(first_event="cancel"),
     "short_waits": Scenario(wait_s=1),
-    "long_waits_on_redis": Scenario(wait_s=8, is_on_redis=True),
-    "requeue": Scenario(first_event="lose record", fails_once=True, is_on_redis=True),
+    "long_waits": Scenario(wait_s=8),
+    "requeue": Scenario(first_event="lose record", fails_once=True),
 }
 SAMPLED_RUNS = 20
 each_scenario = pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=list(SCENARIOS))
@@ -43,13 +41,13 @@ def play(scenario: Scenario, *faults: Fault) -> World:
     return world
 
 
-def faults_at(scenario: Scenario, messages: Iterable[int]) -> list[Fault]:
-    events = ("", *PROCESS_EVENTS, *(BROKER_EVENTS if scenario.is_on_redis else ()))
+def faults_at(messages: Iterable[int]) -> list[Fault]:
+    events = ("", *PROCESS_EVENTS)
     return [Fault(message, fate, event) for message in messages for fate in DELAYS_S for event in events]
 
 
 def all_faults(scenario: Scenario) -> list[Fault]:
-    return faults_at(scenario, range(len(play(scenario).messages)))
+    return faults_at(range(len(play(scenario).messages)))
 
 
 @cache
@@ -94,32 +92,23 @@ def test_a_live_holder_that_was_found_dead_does_not_take_the_journal_back() -> N
 
 def test_a_task_that_is_rewound_after_its_commit_does_not_run_again() -> None:
     """Its record is back at the first attempt, which must look for a journal all the same."""
-    scenario = Scenario(is_on_redis=True)
-    world = play(scenario, Fault(play(scenario).messages.index("report reply"), "on time", "rewind fully"))
+    scenario = Scenario(is_keyed=True)
+    world = play(scenario, Fault(play(scenario).messages.index("report reply"), "on time", "rewind"))
     assert world.outcome
     assert (world.outcome.state, world.outcome.result) == (SUCCEEDED, "1")
 
 
-def test_a_late_commit_does_not_follow_the_cancellation_of_a_rewound_task() -> None:
-    """The record shows no attempt and there is no journal yet, but the seal must still be written."""
-    scenario = SCENARIOS["last_attempt_on_redis"]
-    world = play(scenario, Fault(play(scenario).messages.index("commit"), "very late", "rewind and cancel"))
-    assert world.outcome
-    assert world.outcome.state == CANCELLED
-
-
-@pytest.mark.parametrize(("label", "fate"), [("commit reply", "on time"), ("open", "late"), ("open", "very late")])
-def test_a_replay_that_the_broker_forgets_still_succeeds(label: str, fate: str) -> None:
-    """The record is a dead letter again, but the journal knows the replay, or is about to."""
-    scenario = SCENARIOS["replay_on_redis"]
-    world = play(scenario, Fault(play(scenario).messages.index(label), fate, "forget replay"))
+def test_a_replay_that_a_restore_forgets_still_succeeds() -> None:
+    """The record is a dead letter again, but the journal knows the replay."""
+    scenario = SCENARIOS["replay"]
+    world = play(scenario, Fault(play(scenario).messages.index("commit reply"), "on time", "forget replay"))
     assert world.outcome
     assert world.outcome.state == SUCCEEDED
 
 
 def test_waking_takes_no_write_of_its_own_to_fence() -> None:
     """The end of the wait is the resumed attempt's first write."""
-    world = play(SCENARIOS["long_waits_on_redis"])
+    world = play(SCENARIOS["long_waits"])
     assert world.outcome
     assert len(world.outcome.attempts) > 1
     assert "open" not in world.messages
@@ -147,6 +136,6 @@ def test_pairs_of_faults(scenario: Scenario) -> None:
     """The second fault also meets the messages of the recovery from the first."""
     rng = random.Random(SEED)
     for first in rng.choices(all_faults(scenario), k=PAIRS // 10):
-        later = faults_at(scenario, range(first.message + 1, len(play(scenario, first).messages)))
+        later = faults_at(range(first.message + 1, len(play(scenario, first).messages)))
         for second in rng.sample(later, min(10, len(later))):
             play(scenario, first, second)

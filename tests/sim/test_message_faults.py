@@ -14,17 +14,17 @@ import pytest
 
 from tests.sim.journal.messages import Conversation, MessageWorld
 from tests.sim.journal.sweeps import PAIRS, SEED, choose
-from tests.sim.journal.world import BROKER_EVENTS, DELAYS_S, PROCESS_EVENTS, Fault
+from tests.sim.journal.world import DELAYS_S, PROCESS_EVENTS, Fault
 
 SCENARIOS = {
     "take": (Conversation(), ["ab", "c"]),
-    "retry": (Conversation(fails_once=True, is_on_redis=True, cancels="b"), ["ab", "c"]),
+    "retry": (Conversation(fails_once=True, cancels="b"), ["ab", "c"]),
     "give_back": (Conversation(fails_once=True, attempts_max=1, is_replayed=True), ["bc", "a"]),
-    "give_back_on_redis": (Conversation(fails_once=True, attempts_max=1, is_on_redis=True), ["bc"]),
-    "cancel_taker": (Conversation(first_event="cancel", is_on_redis=True), ["bc"]),
+    "give_back_for_good": (Conversation(fails_once=True, attempts_max=1), ["bc"]),
+    "cancel_taker": (Conversation(first_event="cancel"), ["bc"]),
     "cancel_message": (Conversation(first_event="cancel", cancels="b"), ["ab", "c"]),
-    "wait": (Conversation(sleep_s=8, is_on_redis=True), ["ab", "c"]),
-    "interrupt": (Conversation(on_busy="interrupt", is_on_redis=True), ["abc"]),
+    "wait": (Conversation(sleep_s=8), ["ab", "c"]),
+    "interrupt": (Conversation(on_busy="interrupt"), ["abc"]),
 }
 SAMPLED_RUNS = 8
 each_scenario = pytest.mark.parametrize("name", SCENARIOS)
@@ -41,15 +41,15 @@ def play(name: str, *faults: Fault) -> MessageWorld:
     return world
 
 
-def faults_at(name: str, messages: Iterable[int]) -> list[Fault]:
-    events = ("", *PROCESS_EVENTS, *(BROKER_EVENTS if SCENARIOS[name][0].is_on_redis else ()))
+def faults_at(messages: Iterable[int]) -> list[Fault]:
+    events = ("", *PROCESS_EVENTS)
     return [Fault(message, fate, event) for message in messages for fate in DELAYS_S for event in events]
 
 
 @cache
 def sweep() -> dict[str, list[Fault]]:
     labels = {name: play(name).messages for name in SCENARIOS}
-    return choose({name: (each, faults_at(name, range(len(each)))) for name, each in labels.items()})
+    return choose({name: (each, faults_at(range(len(each)))) for name, each in labels.items()})
 
 
 @each_scenario
@@ -57,13 +57,13 @@ def test_a_sample_of_faults(name: str) -> None:
     """Without a fault the history is the expected one. The campaign runs every kind of fault."""
     world = play(name)
     assert ["".join(turn) for turn in world.history] == SCENARIOS[name][1]
-    for fault in random.Random(1).sample(faults_at(name, range(len(world.messages))), SAMPLED_RUNS):
+    for fault in random.Random(1).sample(faults_at(range(len(world.messages))), SAMPLED_RUNS):
         play(name, fault)
 
 
 def test_a_message_that_is_rewound_after_its_takers_commit_does_not_run() -> None:
     """Its record shows no sign of the take, but its journal does."""
-    world = play("retry", Fault(play("retry").messages.index("commit reply"), "on time", "rewind fully"))
+    world = play("retry", Fault(play("retry").messages.index("commit reply"), "on time", "rewind"))
     assert world.history[0] == ["a", "b"]
 
 
@@ -81,7 +81,7 @@ def test_every_kind_of_fault(name: str) -> None:
 def test_pairs_of_faults(name: str) -> None:
     """The second fault also meets the messages of the recovery from the first."""
     rng = random.Random(SEED)
-    for first in rng.choices(faults_at(name, range(len(play(name).messages))), k=PAIRS // 10):
-        later = faults_at(name, range(first.message + 1, len(play(name, first).messages)))
+    for first in rng.choices(faults_at(range(len(play(name).messages))), k=PAIRS // 10):
+        later = faults_at(range(first.message + 1, len(play(name, first).messages)))
         for second in rng.sample(later, min(10, len(later))):
             play(name, first, second)

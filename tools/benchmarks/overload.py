@@ -49,7 +49,7 @@ async def _measure(emit: Emit, deadline_s: float, phase_s: float) -> None:
     served_s: list[float] = []
     failed_s: list[float] = []
     refusals_ms: list[float] = []
-    async with our_system("embedded", SLOTS // 2, workers=2) as (_, client):
+    async with our_system(SLOTS // 2, workers=2) as (_, client):
 
         async def request(due_s: float) -> None:
             await asyncio.sleep(begun_s + due_s - time.monotonic())

@@ -1,4 +1,4 @@
-"""Rows under a system key, replicated like any user's state, for the embedded queue backend and the quota ledger.
+"""Rows under a system key, replicated like any user's state, for the task queues and the quota ledger.
 
 A commit is one unconditional log record. The shard's epoch keeps a former primary from writing. The fence row covers
 the remaining case, in which the shard moved away and back and another writer was active in between. The shard is looked
@@ -8,7 +8,7 @@ up for every call, so a store stays open across splits and merges.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
@@ -31,8 +31,33 @@ def locate_primary(host: ShardHost, system_key: str) -> HostedShard:
     return shard
 
 
+class RecordStore(Protocol):
+    """A durable ordered map with one fenced writer. Keys are ASCII. Reads may overlap a commit; commits never do."""
+
+    async def stored_fence(self) -> int:
+        """Return the latest writer's fence, or 0."""
+
+    async def lineage(self) -> str:
+        """Return the shard's `lineage`."""
+
+    async def confirm(self) -> None:
+        """Raise NotPrimary unless this object is still the writer."""
+
+    async def open(self, fence: int) -> None:
+        """Become the writer. Raises NotPrimary if the store has seen a higher fence."""
+
+    async def commit(self, rows: Mapping[str, bytes | None]) -> None:
+        """Write rows atomically; None deletes a row. A commit that raises may have been applied."""
+
+    async def read(self, keys: Sequence[str]) -> list[bytes | None]:
+        """Return the value of each key, or None if it does not exist."""
+
+    async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
+        """Return up to `limit` rows whose keys have the prefix and are greater than `after`, in key order."""
+
+
 class EmbeddedStore:
-    """A `RecordStore` on the local primary of a system key. It raises the shard's errors, not BackendUnavailable."""
+    """A `RecordStore` on the local primary of a system key. It raises the shard's errors."""
 
     def __init__(self, host: ShardHost, system_key: str, min_in_sync: int = 1) -> None:
         self._host = host
@@ -41,15 +66,12 @@ class EmbeddedStore:
         self._fence = 0
 
     async def stored_fence(self) -> int:
-        """Return the latest writer's fence, or 0."""
         return self._read_fence(await self._readable_shard())
 
     async def lineage(self) -> str:
-        """Return the shard's `lineage`."""
         return (await self._readable_shard()).lineage
 
     async def confirm(self) -> None:
-        """Raise NotPrimary unless this object is still the writer."""
         self._check_fence(await self._readable_shard())
 
     async def open(self, fence: int) -> None:
@@ -72,9 +94,6 @@ class EmbeddedStore:
     async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
         items = _read(await self._readable_shard(), lambda reader: reader.scan(self._key, after + "\0", prefix, limit))
         return [(item.key, item.value) for item in items if item.key != FENCE_ROW]
-
-    async def close(self) -> None:
-        """Do nothing: the shard belongs to the worker."""
 
     async def _readable_shard(self) -> HostedShard:
         while not (shard := locate_primary(self._host, self._key)).is_serving:

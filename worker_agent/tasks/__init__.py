@@ -1,1 +1,1 @@
-"""The worker side of tasks: dispatchers, queue backends, the executor and the HTTP gateway."""
+"""The worker side of tasks: dispatchers, the executor, the HTTP gateway and the sources."""

@@ -18,7 +18,7 @@ async def released_holders(queues: Queues, journals: Journals, holders: Sequence
     released = []
     for index, holder in enumerate(holders):
         if (state := states.get(holder.task_id)) == NO_RECORD:
-            # The journal keeps the outcome for a caller, and brings back a record that a broker has lost.
+            # The journal keeps the outcome for a caller, and brings back a record that a restore has lost.
             _, fence = await journals.head(address := Address.of(holder.task_id, holder.task_user))
             if not fence and not await _has_outbox(journals, address):
                 released.append(index)

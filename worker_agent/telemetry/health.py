@@ -2,7 +2,7 @@
 
     status      condition                                                                       HTTP
     healthy     the session is open, its lease is valid, and all checks pass                    200
-    degraded    no session or lease, an unwritable shard, or a failed dependency or broker      200
+    degraded    no session or lease, an unwritable shard, or a failed dependency                200
     starting    the application has not passed its first checks                                 503
     unhealthy   shutting down, unable to persist the assignment, or a failed local check        503
 
@@ -76,8 +76,7 @@ class WorkerStatus:
     checks: Mapping[str, Verdict] = field(default_factory=dict)
     """The health check layers; empty without an application."""
     dependencies: Mapping[str, str] = field(default_factory=dict)
-    task_problems: tuple[str, ...] = ()
-    """Problems of the executor and the hosted dispatchers. Empty strings are ignored."""
+    executor_problem: str = ""
     tasks_waiting: int = 0
     """Tasks queued in the hosted dispatchers."""
 
@@ -100,8 +99,7 @@ class WorkerStatus:
     @property
     def verdict(self) -> Verdict:
         """The overall health, which controls routing."""
-        tasks = (verdict_for(problem, "degraded") for problem in self.task_problems)
-        return combine(self.worker_verdict, *self.checks.values(), *tasks)
+        return combine(self.worker_verdict, *self.checks.values(), verdict_for(self.executor_problem, "degraded"))
 
     @property
     def storage(self) -> str:

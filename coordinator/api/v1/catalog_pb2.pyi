@@ -6,7 +6,6 @@ The task catalog: what the applications on the workers offer. It is the only tas
 from collections import abc as _abc
 from coordinator.api.v1 import cluster_pb2 as _cluster_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
-from coordinator.api.v1 import metrics_pb2 as _metrics_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -685,39 +684,13 @@ class PoolDefinition(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class BrokerLossesEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        @_builtins.property
-        def value(self) -> _metrics_pb2.BrokerLoss: ...
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _metrics_pb2.BrokerLoss | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     NAME_FIELD_NUMBER: _builtins.int
     PARTITIONS_FIELD_NUMBER: _builtins.int
-    BROKER_LOSSES_FIELD_NUMBER: _builtins.int
     FORMER_NAMES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name."""
     partitions: _builtins.int
     """The number of dispatchers."""
-    @_builtins.property
-    def broker_losses(self) -> _containers.MessageMap[_builtins.str, _metrics_pb2.BrokerLoss]:
-        """The latest loss of each partition that has had one."""
-
     @_builtins.property
     def former_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tasks and pipelines that have left it, sorted."""
@@ -727,12 +700,11 @@ class PoolDefinition(_message.Message):
         *,
         name: _builtins.str = ...,
         partitions: _builtins.int = ...,
-        broker_losses: _abc.Mapping[_builtins.str, _metrics_pb2.BrokerLoss] | None = ...,
         former_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_losses", b"broker_losses", "former_names", b"former_names", "name", b"name", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_names", b"former_names", "name", b"name", "partitions", b"partitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1095,13 +1095,9 @@ class PartitionSamples(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     USER_HASHES_FIELD_NUMBER: _builtins.int
-    BROKER_LOSS_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
     partition: _builtins.str
     """"POOL.INDEX"."""
-    problem: _builtins.str
-    """Why a queue is unavailable. There are no samples if some of its tasks are unreadable."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___MetricSample]:
         """For its pool, classes and stages."""
@@ -1109,10 +1105,6 @@ class PartitionSamples(_message.Message):
     @_builtins.property
     def user_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The smallest hashes of its active users, from which distinct users are counted across pools."""
-
-    @_builtins.property
-    def broker_loss(self) -> Global___BrokerLoss:
-        """The latest loss of its records, if it is recent."""
 
     @_builtins.property
     def handlers(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerProgress]:
@@ -1124,13 +1116,11 @@ class PartitionSamples(_message.Message):
         partition: _builtins.str = ...,
         samples: _abc.Iterable[Global___MetricSample] | None = ...,
         user_hashes: _abc.Iterable[_builtins.int] | None = ...,
-        broker_loss: Global___BrokerLoss | None = ...,
-        problem: _builtins.str = ...,
         handlers: _abc.Iterable[Global___HandlerProgress] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker_loss", b"broker_loss", "handlers", b"handlers", "partition", b"partition", "problem", b"problem", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "partition", b"partition", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1224,37 +1214,3 @@ class HandlerProgress(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__usual_quiet_s) -> _WhichOneofReturnType__usual_quiet_s | None: ...
 
 Global___HandlerProgress: _TypeAlias = HandlerProgress  # noqa: Y015
-
-@_typing.final
-class BrokerLoss(_message.Message):
-    """A broker has lost acknowledged writes to the task records of one partition."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARTITION_FIELD_NUMBER: _builtins.int
-    BROKER_FIELD_NUMBER: _builtins.int
-    WRITES_FIELD_NUMBER: _builtins.int
-    NOTICED_UNIX_MS_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
-    """"POOL.INDEX"."""
-    broker: _builtins.str
-    """The broker's address and database, without credentials."""
-    writes: _builtins.int
-    """The least number of commits that are missing. Each changed one or more tasks."""
-    noticed_unix_ms: _builtins.int
-    """When a dispatcher noticed it. Grows with each loss of the partition."""
-    def __init__(
-        self,
-        *,
-        partition: _builtins.str = ...,
-        broker: _builtins.str = ...,
-        writes: _builtins.int = ...,
-        noticed_unix_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["broker", b"broker", "noticed_unix_ms", b"noticed_unix_ms", "partition", b"partition", "writes", b"writes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___BrokerLoss: _TypeAlias = BrokerLoss  # noqa: Y015

@@ -195,7 +195,7 @@ class ReserveQuota(_message.Message):
     task_id: _builtins.str
     """The task that holds the reservation. Those of its earlier attempts expire at once, since their worker may be dead."""
     claimed_unix_ms: _builtins.int
-    """Orders the attempts of `task_id`, whose numbers a broker can rewind. See TaskAssignment."""
+    """Orders the attempts of `task_id`, whose numbers a restore can rewind. See TaskAssignment."""
     is_sent: _builtins.bool
     """The model call has been made already, so no limit refuses it."""
     @_builtins.property

@@ -496,6 +496,7 @@ class NodeMetrics(_message.Message):
     ACCEPTS_TASKS_FIELD_NUMBER: _builtins.int
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
+    SOURCE_PROBLEMS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -544,6 +545,10 @@ class NodeMetrics(_message.Message):
     def health_checks(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The verdict of each health check layer; empty without an application."""
 
+    @_builtins.property
+    def source_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the sources that it consumes make no progress."""
+
     def __init__(
         self,
         *,
@@ -568,10 +573,11 @@ class NodeMetrics(_message.Message):
         accepts_tasks: _builtins.bool = ...,
         rejected_per_s: _builtins.float = ...,
         clock_skew_ms: _builtins.int = ...,
+        source_problems: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

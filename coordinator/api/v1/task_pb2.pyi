@@ -217,6 +217,8 @@ class TaskSubmission(_message.Message):
     REMEMBER_S_FIELD_NUMBER: _builtins.int
     INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    AFTER_NONCE_FIELD_NUMBER: _builtins.int
+    IS_COUNTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -267,6 +269,12 @@ class TaskSubmission(_message.Message):
     """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
     """If set, the task fails with UserErased if its user has been erased since this generation or Unix time in ms."""
+    after_nonce: _builtins.str
+    """Refuse it unless the submission with this nonce becomes a new task earlier in the same batch. A chain of these
+    keeps a user's submissions in order without a round trip for each. A duplicate is answered regardless.
+    """
+    is_counted: _builtins.bool
+    """It repeats a submission that has counted against the quota. Only the cluster may set it."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -308,10 +316,12 @@ class TaskSubmission(_message.Message):
         remember_s: _builtins.float = ...,
         instance_pool: _builtins.str = ...,
         generation: _builtins.int | None = ...,
+        after_nonce: _builtins.str = ...,
+        is_counted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_redirected", b"is_redirected", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_redirected", b"is_redirected", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -579,7 +589,7 @@ class WakeCondition(_message.Message):
     is_committed: _builtins.bool
     """It is at a commit point, so its user's next serial task may run."""
     steps: _builtins.int
-    """The length of its journal's step log. A longer one shows that a restore or a broker has rewound the record."""
+    """The length of its journal's step log. A longer one shows that a restore has rewound the record."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of signals."""
@@ -607,7 +617,7 @@ Global___WakeCondition: _TypeAlias = WakeCondition  # noqa: Y015
 
 @_typing.final
 class Task(_message.Message):
-    """A task record. Backends store this message."""
+    """A task record."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1762,23 +1772,19 @@ class GetPoolStatsRequest(_message.Message):
 
     POOL_FIELD_NUMBER: _builtins.int
     PARTITION_FIELD_NUMBER: _builtins.int
-    CHECK_BROKERS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Only this pool."""
     partition: _builtins.str
     """See TaskService."""
-    check_brokers: _builtins.bool
-    """Also read the persistence and eviction settings of the brokers."""
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
         partition: _builtins.str = ...,
-        check_brokers: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_brokers", b"check_brokers", "partition", b"partition", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1859,42 +1865,6 @@ class ClassStats(_message.Message):
 Global___ClassStats: _TypeAlias = ClassStats  # noqa: Y015
 
 @_typing.final
-class QueueStatus(_message.Message):
-    """The backend of one queue."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    NAME_FIELD_NUMBER: _builtins.int
-    BACKEND_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
-    WARNINGS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    """critical, high, normal or background."""
-    backend: _builtins.str
-    """embedded, redis or rabbitmq."""
-    problem: _builtins.str
-    """Why it is unavailable; empty if it works."""
-    @_builtins.property
-    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Broker settings that can lose tasks, or why they could not be read. Set only with `check_brokers`."""
-
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        backend: _builtins.str = ...,
-        problem: _builtins.str = ...,
-        warnings: _abc.Iterable[_builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend", b"backend", "name", b"name", "problem", b"problem", "warnings", b"warnings"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___QueueStatus: _TypeAlias = QueueStatus  # noqa: Y015
-
-@_typing.final
 class InstanceStats(_message.Message):
     """An instance as one dispatcher sees it."""
 
@@ -1967,7 +1937,6 @@ class PartitionStats(_message.Message):
     DISPATCHER_ID_FIELD_NUMBER: _builtins.int
     BALANCER_FIELD_NUMBER: _builtins.int
     CLASSES_FIELD_NUMBER: _builtins.int
-    QUEUES_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     UNOFFERED_FIELD_NUMBER: _builtins.int
@@ -1986,10 +1955,6 @@ class PartitionStats(_message.Message):
         """P0 to P6."""
 
     @_builtins.property
-    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueStatus]:
-        """The four queues."""
-
-    @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceStats]:
         """Sorted by id."""
 
@@ -2005,14 +1970,13 @@ class PartitionStats(_message.Message):
         dispatcher_id: _builtins.str = ...,
         balancer: _builtins.str = ...,
         classes: _abc.Iterable[Global___ClassStats] | None = ...,
-        queues: _abc.Iterable[Global___QueueStatus] | None = ...,
         instances: _abc.Iterable[Global___InstanceStats] | None = ...,
         problem: _builtins.str = ...,
         unoffered: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "index", b"index", "instances", b"instances", "pool", b"pool", "problem", b"problem", "queues", b"queues", "unoffered", b"unoffered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "index", b"index", "instances", b"instances", "pool", b"pool", "problem", b"problem", "unoffered", b"unoffered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,7 +37,7 @@ class Finding:
 def evaluate(survey: Survey) -> list[Finding]:
     """Run every check."""
     findings = []
-    for check in (_cluster, _reachability, _clocks, _certificates, _confinement, _disks, _versions, _brokers, _consul):
+    for check in (_cluster, _reachability, _clocks, _certificates, _confinement, _disks, _versions, _queues, _consul):
         found = [Finding(check.__name__.lstrip("_"), *each) for each in dict.fromkeys(check(survey))]
         findings += [each for each in found if each.result != "ok"] or found
     return findings
@@ -156,23 +156,13 @@ def _versions(survey: Survey) -> Results:
     yield "ok", f"all run {__version__}, cluster version {status.cluster_version}"
 
 
-def _brokers(survey: Survey) -> Results:
+def _queues(survey: Survey) -> Results:
     if survey.error or survey.queues_error:
         yield "warning", f"queues not checked: {survey.queues_error or 'the masters are unavailable'}"
     for queue in survey.queues:
         if queue.problem:
             yield "failed", f"{queue.problem}; see `clusterctl queues list`"
-        else:
-            yield from (("warning", warning) for warning in queue.warnings)
-    for address, error in survey.brokers.items():
-        if error:  # Only the workers must be able to connect.
-            yield "warning", f"cannot reach {address} from here ({error}); check the broker and [tasks.queues]"
-    if backends := sorted({queue.backend for queue in survey.queues}):
-        yield "ok", f"the dispatchers report no outage or unsafe setting ({', '.join(backends)})"
-    elif survey.brokers:
-        yield "warning", "logins and settings not checked: no dispatcher has reported on its brokers"
-    else:
-        yield "ok", "no queue is in use"
+    yield "ok", "all dispatchers answer" if survey.queues else "no queue is in use"
 
 
 def _consul(survey: Survey) -> Results:

@@ -15,7 +15,7 @@ COLUMNS = (Column("CHECK"), Column("RESULT"), Column("DETAIL", wrap=True))
 @click.command(cls=Command)
 @pass_session
 def doctor(session: Session) -> int:
-    """Check reachability, clocks, certificates, confinement, disks, versions and brokers.
+    """Check reachability, clocks, certificates, confinement, disks, versions and queues.
 
     Connects to every daemon from this machine, so run it where your applications or workers run. It changes nothing,
     and works without a leader. Exits with status 1 if a check fails, but not for warnings.

@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from urllib.parse import urlsplit
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
-from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
 from coordinator.common.console.session import Session
 from coordinator.common.model.clock import TIME_HEADER
@@ -22,7 +21,6 @@ from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreach
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of
-from coordinator.features.tasks.model import QUEUES
 from coordinator.features.tasks.summary import QueueSummary
 
 PROBES_MAX = 32
@@ -77,8 +75,6 @@ class Survey:
     """Expiry in Unix milliseconds, by holder; empty without TLS."""
     queues: list[QueueSummary] = field(default_factory=list)
     queues_error: str = ""
-    brokers: dict[str, str] = field(default_factory=dict)
-    """The address of each configured broker, with the error of connecting to it, if any."""
 
 
 def take_survey(session: Session) -> Survey:
@@ -103,11 +99,9 @@ def take_survey(session: Session) -> Survey:
             Daemon(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})
             for each in config.masters
         ] or [Daemon(Role.MASTER, "", {"gRPC": address}) for address in session.masters()[0]]
-    timeout_s, brokers = session.timeout_s / 3, _broker_addresses(config)
+    timeout_s = session.timeout_s / 3
     with ThreadPoolExecutor(PROBES_MAX) as pool:
-        errors = pool.map(partial(_connection_error, timeout_s), brokers)
         list(pool.map(partial(_probe, credentials, timeout_s), survey.daemons))
-        survey.brokers = dict(zip(brokers, errors, strict=True))
     return survey
 
 
@@ -130,7 +124,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             gateways = {
                 name: each.gateway_address for name, each in client.tasks.catalog().instances.items() if each.is_alive
             }
-            survey.queues = client.queues.list(check_brokers=True)
+            survey.queues = client.queues.list()
         except CoordinatorError as error:
             survey.queues_error = str(error)
     survey.daemons = [
@@ -203,24 +197,3 @@ def _read_health(connection: socket.socket, daemon: Daemon) -> None:
         daemon.consul_state = str(dict(health["services"]).get("consul", ""))
     except (http.client.HTTPException, ValueError, KeyError, TypeError):
         raise OSError("invalid response to /health") from None
-
-
-def _broker_addresses(config: ClusterConfig) -> list[str]:
-    """Return each broker's `host:port`. The rest of its URL is secret."""
-    addresses = set()
-    for queue in QUEUES:
-        url = urlsplit(config.tasks.queues.url(queue))
-        default_port = {"amqp": 5672, "amqps": 5671}.get(url.scheme, 6379)
-        for host in filter(None, url.netloc.rpartition("@")[2].split(",")):
-            with suppress(ValueError):
-                parts = urlsplit(f"//{host}")
-                addresses.add(join_address(parts.hostname or "", parts.port or default_port))
-    return sorted(addresses)
-
-
-def _connection_error(timeout_s: float, address: str) -> str:
-    try:
-        with socket.create_connection(split_address(address), timeout_s):
-            return ""
-    except (OSError, UnicodeError) as error:
-        return reason_of(error)

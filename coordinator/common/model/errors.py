@@ -18,7 +18,7 @@
     │   │   ├── WouldMissDeadline the queue is too long for the task's deadline
     │   │   └── TooManySignals    a task's buffer of signals is full
     │   ├── QuotaExceeded         a quota is used up for now; says when to retry
-    │   ├── BackendUnavailable    a queue's broker is down
+    │   ├── BackendUnavailable    a broker, a cache tier or the metric history is down
     │   ├── ConfigError           the configuration is invalid
     │   ├── Unauthenticated       the caller has no certificate from this cluster
     │   ├── Forbidden             the caller's role does not permit the call
@@ -148,9 +148,11 @@ class QuotaExceeded(DefiniteError):
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
 
-    def __init__(self, message: str, retry_after_s: float = 1.0) -> None:
+    def __init__(self, message: str, retry_after_s: float = 1.0, *, is_user_limit: bool = False) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
+        self.is_user_limit = is_user_limit
+        """Whether a submission was refused by its user's own quota, and not by a shared one."""
 
 
 class TaskNotFound(DefiniteError):
@@ -170,6 +172,11 @@ class QueueFull(DefiniteError):
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
 
+    def __init__(self, message: str, *, is_user_limit: bool = False) -> None:
+        super().__init__(message)
+        self.is_user_limit = is_user_limit
+        """Whether the user's own tasks have taken the room, so that other users are still served."""
+
 
 class WouldMissDeadline(QueueFull):
     """The work ahead of a task would probably keep it from finishing within its `deadline_s`. It was not queued."""
@@ -180,7 +187,7 @@ class TooManySignals(QueueFull):
 
 
 class BackendUnavailable(DefiniteError):
-    """A queue's broker cannot be used. The client does not retry submissions."""
+    """A source's broker, a cache tier or the metric history cannot be used."""
 
     GRPC_STATUS = "UNAVAILABLE"
 

@@ -39,7 +39,6 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.InvalidSchedule,
         errors.TooManySchedules,
         errors.TaskFinished,
-        errors.QueueFull,
         errors.WouldMissDeadline,
         errors.TooManySignals,
         errors.QuotaTooSmall,
@@ -113,7 +112,9 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
     if detail.code == "Overloaded":
         return errors.Overloaded(detail.message, detail.retry_after_ms / 1_000)
     if detail.code == "QuotaExceeded":
-        return errors.QuotaExceeded(detail.message, detail.retry_after_ms / 1_000)
+        return errors.QuotaExceeded(detail.message, detail.retry_after_ms / 1_000, is_user_limit=detail.is_user_limit)
+    if detail.code == "QueueFull":
+        return errors.QueueFull(detail.message, is_user_limit=detail.is_user_limit)
     if detail.code == "VersionConflict":
         return VersionConflict(detail.message, detail.key, detail.found_version)
     if detail.code == "Refused" and status in _REASON_BY_STATUS:

@@ -32,7 +32,7 @@ from coordinator.features.monitoring.registry import (
     find_metric,
     parse_scope,
 )
-from coordinator.features.monitoring.samples import Sample, clean_note, combine, count_users
+from coordinator.features.monitoring.samples import Sample, combine, count_users
 from coordinator.features.tasks import catalog
 from coordinator.features.tasks.model import pool_partitions
 
@@ -51,7 +51,7 @@ def _names(source: Source) -> list[str]:
 
 
 _SYSTEM, _HANDLER, _DISPATCHER = _names("system"), _names("handler"), _names("dispatcher")
-_POOL_TOTALS = ("queue_depth_gpt", "partitions_offline", "partitions_silent", "tasks_stuck", "usual_quiet_time")
+_POOL_TOTALS = ("queue_depth_gpt", "partitions_silent", "tasks_stuck", "usual_quiet_time")
 _THIS_NODE = Subject("node")
 
 
@@ -69,7 +69,6 @@ class _Partition(NamedTuple):
     heard_at_s: float
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
-    problem: str
     handlers: Sequence[HandlerProgress]
 
 
@@ -110,7 +109,7 @@ class Aggregator:
             for each in partitions:
                 handlers = [copy(one) for one in each.handlers]  # The originals would keep the heartbeat in memory.
                 self._partitions[each.partition] = _Partition(
-                    now_s, _decode(each.samples), each.user_hashes[:], clean_note(each.problem), handlers
+                    now_s, _decode(each.samples), each.user_hashes[:], handlers
                 )
 
     def publish(self, subject: Subject, values: Mapping[str, float | None]) -> None:
@@ -128,8 +127,6 @@ class Aggregator:
             return subject == CLUSTER or (subject.scope == "pool" and subject.name in pools)
 
         reports = [each for name, each in self._partitions.items() if covers(name.rpartition(".")[0])]
-        if metric == "partitions_offline":
-            return max((each.problem for each in reports), default="")
         if metric == "tasks_stuck":
             return max((text for pool, text in self._hang_notes.items() if covers(pool)), default="")
         if metric == "healthy_instances":
@@ -169,8 +166,6 @@ class Aggregator:
             _derive_load(values)
             reports = [self._partitions.get(each) for each in partitions.get(name, ())]
             values["partitions_silent"] = reports.count(None)
-            if (offline := sum(bool(each and each.problem) for each in reports)) or None not in reports:
-                values["partitions_offline"] = offline
             values.setdefault("desired_instances", values.get("total_instances", 0))
             values.setdefault("pending_instances", 0)
             if "queue_depth" in values and (name == MODEL_POOL or "gpt_requests_per_min" in values):

@@ -160,7 +160,6 @@ METRICS: dict[str, Metric] = {
         ("unhealthy_instances", "", "sum", "Instances that report unhealthy, or are suspect or down."),
         ("desired_instances", "", "sum", "Instances that the autoscaler wants; total_instances for other pools."),
         ("pending_instances", "", "sum", "Instances that a scale-out is still starting; 0 while starts fail."),
-        ("partitions_offline", "", "sum", "Partitions that cannot reach the broker of a queue."),
         ("partitions_silent", "", "sum", "Partitions whose dispatcher does not report."),
         ("demand_forecast", "", "sum", "Demand expected in 15 minutes."),
         ("start_failures", "", "max", "Consecutive failed starts of instances."),

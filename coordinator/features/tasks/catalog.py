@@ -26,17 +26,15 @@ from coordinator.api.v1.catalog_pb2 import (
     RegisterAppRequest,
     TaskDefinition,
 )
-from coordinator.api.v1.metrics_pb2 import BrokerLoss
-from coordinator.common.model import NodeState, WallMs
+from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.common.model.options import check_id
 from coordinator.common.tls.terms import allows_pool
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
-from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS, CLASSES
+from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.ownership import abandoned_names, check_ownership, check_pool_sizes, mark_orphans
 
 REGISTRATION_BYTES_MAX = 512 << 10
@@ -230,43 +228,6 @@ def _invalid(message: str) -> Refused:
     return Refused(RefusalReason.INVALID, f"cannot register the application: {message}")
 
 
-def is_new_loss(source: State | Draft, loss: BrokerLoss) -> bool:
-    """Return whether a loss is of a known pool, and later than the one recorded for its partition."""
-    pool = POOLS.of(source).get(_pool_name(loss))
-    return (
-        pool is not None and loss.noticed_unix_ms > pool.broker_losses.get(loss.partition, BrokerLoss()).noticed_unix_ms
-    )
-
-
-def _pool_name(loss: BrokerLoss) -> str:
-    return loss.partition.rpartition(".")[0]
-
-
-def _record_broker_loss(draft: Draft, loss: BrokerLoss) -> None:
-    if is_new_loss(draft, loss):
-        pool = copy(POOLS.of(draft)[_pool_name(loss)])
-        pool.broker_losses[loss.partition].CopyFrom(loss)
-        POOLS.put(draft, pool)
-        draft.record(
-            "broker", loss.partition, f"Redis at {loss.broker} lost task records: {loss.writes} or more writes"
-        )
-
-
-def loss_problems(state: State, now_ms: WallMs) -> list[str]:
-    """Describe the recent losses of task records, in one message per broker."""
-    recent: dict[str, list[BrokerLoss]] = {}
-    for pool in POOLS.of(state).values():
-        for loss in pool.broker_losses.values():
-            if now_ms < loss.noticed_unix_ms + BROKER_LOSS_SHOWN_MS:
-                recent.setdefault(loss.broker, []).append(loss)
-    return [
-        f"Redis at {broker} lost task records of {format_names(sorted(loss.partition for loss in losses))}, noticed "
-        f"{format_duration(max(0, now_ms - max(loss.noticed_unix_ms for loss in losses)) / 1000)} ago; submit missing "
-        "tasks again, and check its persistence with `clusterctl doctor`"
-        for broker, losses in sorted(recent.items())
-    ]
-
-
 def _forget_workers(draft: Draft) -> None:
     for instance_id in sorted(INSTANCES.of(draft)):
         INSTANCES.delete(draft, instance_id)
@@ -281,7 +242,7 @@ def _validate(state: State) -> None:
 
 PART = MachinePart(
     handlers={
-        1: {"register_app": _register_app, "record_broker_loss": _record_broker_loss},
+        1: {"register_app": _register_app},
         2: {"delete_definitions": _delete_definitions},
     },
     tables=(TASKS, PIPELINES, POOLS, INSTANCES),

@@ -446,14 +446,13 @@ class AsyncQueuesClient(Namespace):
         super().__init__(connection)
         self._router = connection.shared(open_router)
 
-    async def list(self, *, pool: str = "", check_brokers: bool = False) -> builtins.list[QueueSummary]:
-        """Return the depth and backend of each queue.
+    async def list(self, *, pool: str = "") -> builtins.list[QueueSummary]:
+        """Return the depth of each queue.
 
         Args:
             pool: Only this pool. By default, all.
-            check_brokers: Also warn of broker settings that can lose tasks.
         """
-        return summarize_queues(await self._router.stats(pool, check_brokers))
+        return summarize_queues(await self._router.stats(pool))
 
     async def dead(
         self,

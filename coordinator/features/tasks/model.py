@@ -23,8 +23,6 @@ DEFAULT_SLOTS = 10
 DEFAULT_STAGE_BUFFER = 100
 QUEUES = ("critical", "high", "normal", "background")
 
-BROKER_LOSS_SHOWN_MS = 3_600_000
-"""How long `clusterctl status` reports that a broker has lost records."""
 BATCH_TASKS_MAX = 1_000
 BATCH_BYTES = 2 << 20
 """A message is closed once it reaches this size. With one more record, it stays far below gRPC's 16 MiB."""

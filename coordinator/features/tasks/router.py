@@ -47,8 +47,6 @@ CredentialSource = Callable[[], TaskCredential]
 RECONNECT_S = 0.2
 STREAM_CHECK_S = 1.0
 MAP_TIMEOUT_S = 2.0
-BROKER_CHECK_S = 2.0
-"""How long a dispatcher waits for a broker's settings."""
 JOURNAL_POLL_S = 0.5
 STATS_TIMEOUT_S = 3.0
 WAITS_TIMEOUT_S = 2.0
@@ -284,7 +282,7 @@ class TaskRouter:
                 try:
                     return await fetch()
                 except CoordinatorError as error:
-                    if not follow or not _is_transient(error):
+                    if not follow or not may_retry(error):
                         raise
                 await asyncio.sleep(RECONNECT_S)
 
@@ -336,7 +334,7 @@ class TaskRouter:
             try:
                 return list((await self._call(model.task_partition(task_id), "TakePending", request)).tasks)
             except CoordinatorError as error:
-                if not _is_transient(error):
+                if not may_retry(error):
                     raise
             await asyncio.sleep(RECONNECT_S)
 
@@ -503,14 +501,13 @@ class TaskRouter:
                 await fetch(dispatch_pb2.GetTaskStatesRequest(ids=batch, partition=partition))
         return states
 
-    async def stats(self, pool: str = "", check_brokers: bool = False) -> list[task_pb2.PartitionStats]:
+    async def stats(self, pool: str = "") -> list[task_pb2.PartitionStats]:
         """Return the statistics of each partition. One whose dispatcher does not answer has `problem` set."""
-        timeout_s = STATS_TIMEOUT_S + (BROKER_CHECK_S if check_brokers else 0)
 
         async def fetch(partition: str) -> task_pb2.PartitionStats:
             try:
                 response: task_pb2.GetPoolStatsResponse = await self._call(
-                    partition, "GetPoolStats", task_pb2.GetPoolStatsRequest(check_brokers=check_brokers), timeout_s
+                    partition, "GetPoolStats", task_pb2.GetPoolStatsRequest(), STATS_TIMEOUT_S
                 )
             except CoordinatorError as error:
                 name, index = model.split_partition(partition)
@@ -601,7 +598,7 @@ class TaskRouter:
                     watch.cancel()
                     call.cancel()
             except CoordinatorError as error:
-                if not _is_transient(error):
+                if not may_retry(error):
                     raise
                 await asyncio.sleep(RECONNECT_S if failure else 0)
                 failure = error
@@ -631,10 +628,6 @@ class TaskRouter:
 
 def _partition_hash(partition: str) -> int:
     return key_hash(model.partition_key(partition))
-
-
-def _is_transient(error: CoordinatorError) -> bool:
-    return may_retry(error) or isinstance(error, errors.BackendUnavailable)
 
 
 def _resolve(future: asyncio.Future[T], value: T) -> None:

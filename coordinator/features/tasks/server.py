@@ -1,17 +1,16 @@
-"""Serve the task catalog on the masters, and record the losses that dispatchers report."""
+"""Serve the task catalog on the masters."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import operator
-from contextlib import suppress
 from copy import copy
 
-from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2, metrics_pb2, session_pb2
+from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
 from coordinator.common.model import NodeState
-from coordinator.common.model.errors import CoordinatorError, Forbidden, RefusalReason, Refused
+from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.rpc import digests
 from coordinator.common.tls.interceptor import caller_of, terms_of_caller
 from coordinator.common.tls.terms import allows_gateway, require_pools
@@ -133,34 +132,6 @@ class CatalogService(CatalogServiceServicer):
         return catalog_pb2.DeleteDefinitionsResponse()
 
 
-class LossRecorder:
-    """Commits the broker losses in heartbeats. Dispatchers repeat them, so a failed proposal needs no retry."""
-
-    def __init__(self, master: Master) -> None:
-        self._master = master
-        self._reported: dict[str, metrics_pb2.BrokerLoss] = {}
-        self._has_reports = asyncio.Event()
-
-    def on_heartbeat(self, node_id: str, heartbeat: session_pb2.Heartbeat) -> None:
-        """Collect the losses in a heartbeat."""
-        for samples in heartbeat.partition_samples:
-            if samples.HasField("broker_loss"):
-                self._reported[samples.partition] = samples.broker_loss
-                self._has_reports.set()
-
-    async def run(self) -> None:
-        """Commit new losses until cancelled."""
-        while True:
-            await self._has_reports.wait()
-            self._has_reports.clear()
-            losses, self._reported = self._reported.values(), {}
-            with suppress(CoordinatorError):
-                state = await self._master.read(cluster_pb2.CONSISTENCY_STALE, None)
-                for loss in losses:
-                    if catalog.is_new_loss(state, loss):
-                        await self._master.submit(command_pb2.Command(record_broker_loss=loss), "", None)
-
-
 def _digest(content: catalog_pb2.Catalog) -> bytes:
     return hashlib.sha256(content.SerializeToString(deterministic=True)).digest()
 
@@ -174,8 +145,5 @@ PART = ServerPart(
     cache_digests={
         digests.CATALOG: lambda master, state, node_id: master.shared(CatalogService).instance_digest(state, node_id)
     },
-    leader_tasks=[lambda master: master.shared(LossRecorder).run()],
-    heartbeat_observers=[lambda master: master.shared(LossRecorder).on_heartbeat],
-    problems=catalog.loss_problems,
     fill_status=_fill_status,
 )

@@ -3,10 +3,12 @@
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import (
     DAY_S,
+    NAME,
     URL_ADDRESS,
-    URL_HOST,
     URL_LOGIN,
     URL_PATH,
     Compare,
@@ -15,35 +17,32 @@ from coordinator.common.model.options import (
     matches,
 )
 
-BACKEND_URL = matches(
-    rf"embedded|((redis|amqp)s?://{URL_LOGIN}{URL_ADDRESS}"
-    rf"|rediss?\+cluster://{URL_LOGIN}({URL_ADDRESS}|{URL_HOST}(,{URL_HOST})+)){URL_PATH}",
-    'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL with a percent-encoded password',
+BROKER_URL = matches(
+    rf"((redis|amqp)s?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?",
+    "is not a broker's URL; use redis:// or amqp:// with a percent-encoded password",
 )
+QUEUE_NAME = matches(r"[\w.:/-]{0,200}", "is not a queue name; use up to 200 letters, digits and the characters _.:/-")
 
 
 @dataclass(frozen=True, slots=True)
-class QueueSettings:
-    """The backend of each queue: "embedded" (the replicated shards), or a redis://, redis+cluster:// or amqp:// URL.
-    Use rediss or amqps for TLS. All workers must agree. Let a queue empty before changing its backend."""
+class SourceSettings:
+    """A Redis list or RabbitMQ queue from which the cluster takes submissions; see tools/docs/deploy/brokers.md. Give
+    every worker that holds shards the same tables."""
 
-    critical: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
-    """P0 and P1."""
-    high: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
-    """P2 and P3."""
-    normal: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
-    """P4 and P5."""
-    background: Annotated[str, BACKEND_URL] = field(default="embedded", repr=False)
-    """P6. Rate-limited."""
+    name: Annotated[str, TableName()] = ""
+    url: Annotated[str, BROKER_URL] = field(default="", repr=False)
+    """A redis:// or amqp:// URL; use rediss or amqps for TLS. Only workers that hold shards need it."""
+    queue: Annotated[str, QUEUE_NAME] = ""
+    """The name of the list or queue; empty for the source's name."""
+    tasks: Annotated[tuple[str, ...], NAME] = ()
+    """The tasks and pipelines that producers may submit. Required."""
+    priority_max: Literal["P0", "P1", "P2", "P3", "P4", "P5", "P6"] = "P0"
+    """The most urgent class that producers may use. A more urgent default class is lowered to it."""
 
-    def url(self, queue: str) -> str:
-        """Return a queue's backend URL, which may contain a password."""
-        return str(getattr(self, queue))
-
-    def backend(self, queue: str) -> str:
-        """Return "embedded", "redis" or "rabbitmq"."""
-        url = self.url(queue)
-        return "redis" if url.startswith("redis") else "rabbitmq" if url.startswith("amqp") else "embedded"
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require a list of tasks."""
+        if not self.tasks:
+            report.reject((*path, "tasks"), "is empty; list the tasks that producers may submit")
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +116,8 @@ class TaskSettings:
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
     """Size of one user's unfinished tasks and dead letters in a partition at which further submissions and signals are
     refused. Tasks without a user share eight times this. Values that are stored as blobs do not count."""
-    queues: QueueSettings = field(default_factory=QueueSettings)
     pools: tuple[PoolSettings, ...] = ()
+    sources: tuple[SourceSettings, ...] = ()
 
     def pool(self, name: str) -> PoolSettings:
         """Return a pool's settings, or the defaults if it has none."""

@@ -21,7 +21,6 @@ class QueueSummary:
 
     pool: str
     name: str
-    backend: str
     ready: int
     delayed: int
     blocked: int
@@ -31,8 +30,6 @@ class QueueSummary:
     sla_share: float | None
     """The share of tasks that started within their SLA under the current dispatchers; None if none has started."""
     problem: str
-    warnings: tuple[str, ...] = ()
-    """Broker settings that can lose tasks, if they were checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,13 +76,11 @@ def summarize_pools(partitions: Iterable[PartitionStats]) -> list[PoolSummary]:
 
 def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
     classes = [stats for each in partitions for stats in each.classes if CLASSES[stats.priority].queue == name]
-    backends = [queue for each in partitions for queue in each.queues if queue.name == name]
     started = sum(stats.started_total for stats in classes)
     unanswered = _first(each.problem for each in partitions)
     return QueueSummary(
         pool=partitions[0].pool,
         name=name,
-        backend=_first(queue.backend for queue in backends),
         ready=sum(stats.ready for stats in classes),
         delayed=sum(stats.delayed for stats in classes),
         blocked=sum(stats.blocked for stats in classes),
@@ -93,8 +88,7 @@ def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
         dead=sum(stats.dead for stats in classes),
         oldest_ready_s=max((stats.oldest_ready_s for stats in classes), default=0.0),
         sla_share=sum(stats.started_in_sla_total for stats in classes) / started if started else None,
-        problem=f"dispatcher unavailable: {unanswered}" if unanswered else _first(queue.problem for queue in backends),
-        warnings=tuple(dict.fromkeys(warning for queue in backends for warning in queue.warnings)),
+        problem=f"dispatcher unavailable: {unanswered}" if unanswered else "",
     )
 
 

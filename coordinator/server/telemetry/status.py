@@ -105,6 +105,11 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.notes.extend(_confinement_gaps(state, inputs))
 
 
+def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
+    owners = (name for name, node in state.nodes.items() if node.is_serving and not node.is_stateless)
+    return sorted({each for name in owners if name in inputs.metrics for each in inputs.metrics[name].source_problems})
+
+
 def _confinement_gaps(state: State, inputs: StatusInputs) -> list[str]:
     workers: dict[str, list[str]] = {}
     for name, metrics in sorted(inputs.metrics.items()):
@@ -172,6 +177,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *group_by_cause(_node_problems(state, inputs), state.nodes),
         *replication,
         *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
+        *_source_problems(state, inputs),
         *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),

@@ -139,7 +139,7 @@ class Operator:
 
 
 @contextmanager
-def operate(directory: Path, factor: int, *, masters: int = 1, background: str = "embedded") -> Iterator[Operator]:
+def operate(directory: Path, factor: int, *, masters: int = 1) -> Iterator[Operator]:
     """Start two workers that serve the pool "gpt", and the autoscaled pool "batch". Time runs `factor` times faster."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
@@ -164,7 +164,6 @@ def operate(directory: Path, factor: int, *, masters: int = 1, background: str =
         Cluster(directory, masters=masters, workers=2, change=configure) as cluster,
     ):
         patch.setenv("PYTHONPATH", f"{ROOT}{os.pathsep}{site}")
-        patch.setenv("CLUSTER__TASKS__QUEUES__BACKGROUND", background)
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()

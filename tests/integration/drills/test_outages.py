@@ -23,8 +23,6 @@ from coordinator.features.scaling.autoscaling.settings import BUILT_IN_RULES
 from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
 from tests.integration.drills.operator import Operator, operate
 from tests.support.faults.small_disk import fill, small_disk_or_none
-from tests.support.servers import brokers
-from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -37,17 +35,11 @@ DEPEND_ON_THE_HOST = {"swap_usage", "bandwidth_utilization", "disk_queue_depth",
 
 
 @pytest.fixture(scope="module")
-def broker(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
-    with brokers.running(RedisServer(redis_binary, tmp_path_factory.mktemp("redis"))) as server:
-        yield server
-
-
-@pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory, broker: RedisServer) -> Iterator[Operator]:
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
     directory = tmp_path_factory.mktemp("drills")
     with (
         small_disk_or_none(directory / "data" / "w2", 256 << 20),
-        operate(directory, FACTOR, masters=3, background=broker.url) as operator,
+        operate(directory, FACTOR, masters=3) as operator,
     ):
         for rule in ("*_cpu_usage", "*_memory_usage", "master_disk_usage"):  # Other tests load this host.
             operator.client.alerts.silence(rule, duration_s=3_600)
@@ -200,15 +192,6 @@ def test_a_pool_without_instances(operator: Operator) -> None:
     operator.wait_for_page("pool_without_instances", "pool/batch")
     operator.wait_for_first_problem("pool batch: tasks wait, but the pool has no healthy instance")
     task.cancel()
-
-
-def test_a_broker_that_is_down(operator: Operator, broker: RedisServer) -> None:
-    broker.kill()
-    try:
-        operator.wait_for_page("broker_unavailable", cause := f"Redis at 127.0.0.1:{broker.port} is unavailable")
-        operator.wait_for_first_problem(cause)
-    finally:
-        broker.start()
 
 
 def fill_the_disk(operator: Operator) -> None:

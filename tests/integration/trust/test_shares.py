@@ -12,28 +12,23 @@ import pytest
 from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskNotFound, TooManySchedules
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.settings import PoolSettings, QueueSettings
+from coordinator.features.tasks.settings import PoolSettings
 from coordinator.features.users.file import Writer
 from tests.support.app_cluster import app_cluster
-from tests.support.servers.brokers import RabbitServer, RedisServer, running
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
 
 @pytest.fixture(scope="module")
-def client(
-    tmp_path_factory: pytest.TempPathFactory, redis_binary: Path, rabbitmq: RabbitServer
-) -> Iterator[ClusterClient]:
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterClient]:
     def change(config: ClusterConfig) -> ClusterConfig:
         tasks = replace(config.tasks, user_bytes_max=1 << 20, history_bytes_max=1 << 20)
         pools = (PoolSettings("small", waiting_max=20),)
-        queues = QueueSettings(normal=redis.url, background=rabbitmq.url)
-        return replace(config, tasks=replace(tasks, pools=pools, queues=queues))
+        return replace(config, tasks=replace(tasks, pools=pools))
 
     directory = tmp_path_factory.mktemp("shares")
     with (
-        running(RedisServer(redis_binary, tmp_path_factory.mktemp("redis"))) as redis,
         app_cluster(directory, "tests.support.apps.shares:app", workers=1, change=change) as cluster,
     ):
         yield cluster.client()
@@ -51,22 +46,21 @@ def submit_when_there_is_room(client: ClusterClient, name: str, user: str, numbe
     return accepted[0]
 
 
-@pytest.mark.parametrize("priority", ["P2", "P4", "P6"], ids=["embedded", "redis", "rabbitmq"])
-def test_a_user_with_a_full_share_is_refused(client: ClusterClient, priority: str) -> None:
+def test_a_user_with_a_full_share_is_refused(client: ClusterClient) -> None:
     """Another user is admitted."""
     arguments = {"rows": [], "text": "x" * 400_000}
     for _ in range(3):
-        client.tasks.submit("process_id", arguments, user=f"hoarder-{priority}", priority=priority, delay_s=600)
+        client.tasks.submit("process_id", arguments, user="hoarder", delay_s=600)
     with pytest.raises(QueueFull, match="user_bytes_max"):
-        client.tasks.submit("process_id", arguments, user=f"hoarder-{priority}", priority=priority)
-    assert client.tasks.submit("process_id", arguments, user="ann", priority=priority).result(timeout_s=WAIT_S)
+        client.tasks.submit("process_id", arguments, user="hoarder")
+    assert client.tasks.submit("process_id", arguments, user="ann").result(timeout_s=WAIT_S)
 
 
-def test_tasks_that_wait_in_rabbitmq_count_until_they_end(client: ClusterClient) -> None:
-    """They are more than the pool has slots, so some are running and the others are in the broker."""
-    submit = partial(client.tasks.submit, "occupy", {"text": "x" * 70_000}, user="rabbit", priority="P6")
+def test_waiting_and_running_tasks_count_until_they_end(client: ClusterClient) -> None:
+    """They are more than the pool has slots, so some are running and the others wait."""
+    submit = partial(client.tasks.submit, "occupy", {"text": "x" * 70_000}, user="occupier", priority="P6")
     tasks = [submit() for _ in range(15)]
-    wait_until(lambda: tasks[0].get().attempts, "the broker has delivered the first")
+    wait_until(lambda: tasks[0].get().attempts, "the first has started")
     with pytest.raises(QueueFull, match="user_bytes_max"):
         submit()
     for task in reversed(tasks):

@@ -71,7 +71,7 @@ class ErasureWorld(World):
         self.storage.spawn(self._keep_submitting)
 
     async def _keep_submitting(self) -> None:
-        """A broker can lose the new task, so submit it until it has run."""
+        """Submit the new task until it has run."""
         task = TaskSubmission(id=self._task.id, name=NEW, user=USER, arguments='{"is_new": true}', idempotency_key="k")
         if not self.scenario.is_keyed:  # Its journal would stop late writes even without generations.
             await asyncio.sleep(1.5 * LONG_S)

@@ -13,7 +13,7 @@ from typing import Any
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY
-from tests.sim.journal.world import BROKER_EVENTS, USER, Fault, Scenario, World
+from tests.sim.journal.world import RESTORE_EVENTS, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL, submission
 from worker_agent import App, Context
 from worker_agent.tasks.dispatcher import records
@@ -90,7 +90,7 @@ class MessageWorld(World):
         tasks = self._records()
         if "a" in tasks and tasks["a"].state == FAILED and self.scenario.is_replayed and not self._is_replayed:
             return super()._has_ended()
-        if not self._has_streamed and not set(self.events) & set(BROKER_EVENTS):
+        if not self._has_streamed and not set(self.events) & set(RESTORE_EVENTS):
             return False
         return all(task.state in FINAL_STATES for task in tasks.values()) and not self._rows(OPEN)
 
@@ -105,9 +105,9 @@ class MessageWorld(World):
             elif turn:
                 assert self._sleep_s, f"{text} is in the history but has not succeeded"
                 assert tasks.get(turn[0], task).state == task.state, f"{text} did not share its taker's outcome"
-            elif not set(self.events) & set(BROKER_EVENTS):
+            elif not set(self.events) & set(RESTORE_EVENTS):
                 assert task.failures >= task.attempts_max or task.id == self._cancelled, f"{text} was dropped"
-        if not set(self.events) & set(BROKER_EVENTS):
+        if not set(self.events) & set(RESTORE_EVENTS):
             assert len(tasks) == 2 + self._has_sent_last
             assert self._is_replayed or answered == sorted(answered), f"out of order: {self.history}"
             if tasks["b"].state == SUCCEEDED:

@@ -6,7 +6,6 @@ Only the network, the record store, the shard's log and the handler's process bo
 from __future__ import annotations
 
 import asyncio
-import itertools
 import json
 import logging
 import math
@@ -28,7 +27,6 @@ from coordinator.common.model.errors import CoordinatorError, NotPrimary, TaskFi
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks.model import FINAL_STATES
-from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from coordinator.features.tasks.waits import new_signal
 from tests.sim.journal.network import LATENCY_S, AttachCall, Network, Process
 from tests.support.drivers.dispatcher import PARTITION, POOL, hello, submission
@@ -39,9 +37,7 @@ from worker_agent.sdk.errors import Suspended
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Changes, Invocation, StartStep
-from worker_agent.tasks.backends import brokers
 from worker_agent.tasks.dispatcher import holders, records
-from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, SUCCEEDED
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.rpc import queries
@@ -49,7 +45,7 @@ from worker_agent.tasks.executor.attempt import Attempt, Services
 from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.stream import DispatcherStream
-from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, Collector
+from worker_agent.tasks.journal.collector import NO_RECORD, Collector
 from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, STEPS
 from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
@@ -76,7 +72,8 @@ PROCESS_EVENTS = (
 )
 """A killed machine is silent. A crashed process refuses connections. So does a rejected one, which keeps running and
 reaches everything but its dispatcher."""
-BROKER_EVENTS = ("rewind", "rewind fully", "rewind and cancel", "forget replay", "lose record")
+RESTORE_EVENTS = ("rewind", "forget replay", "lose record")
+"""A backup can hold an earlier state of a task's record than of its journal."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +83,6 @@ class Scenario:
     has_steps: bool = True
     fails_once: bool = False
     attempts_max: int = 3
-    is_on_redis: bool = False
     is_keyed: bool = False
     is_replayed: bool = False
     """An operator replays its first dead letter."""
@@ -146,9 +142,6 @@ class Store:
     async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
         return sorted(row for row in self._rows.items() if row[0].startswith(prefix) and row[0] > after)[:limit]
 
-    async def close(self) -> None:
-        pass
-
 
 class World(logging.Handler):
     """One run. `play` raises AssertionError if a guarantee does not hold."""
@@ -169,9 +162,7 @@ class World(logging.Handler):
         self.writers: dict[int, Store] = {}
         self._faults = {fault.message: fault for fault in faults}
         self._clock = self.network.clock
-        queues = QueueSettings(high="redis://simulated" if scenario.is_on_redis else "embedded")
-        self._config = ClusterConfig(name="sim", tasks=TaskSettings(queues=queues))
-        self._home = {} if scenario.is_on_redis else self.records
+        self._config = ClusterConfig(name="sim")
         self._shard = FakeShard(Rows())
         self._state = LocalState(FakeHost(self._shard))
         self._task = submission(
@@ -194,7 +185,6 @@ class World(logging.Handler):
         seeded = random.Random(1)
         logging.getLogger("worker_agent").addHandler(self)
         with (
-            mock.patch.object(brokers, "make_store", side_effect=lambda *_: Store(self, self.records)),
             mock.patch.object(holders, "connect", self._connect),
             mock.patch.multiple(random, Random=lambda: seeded, uniform=seeded.uniform),
         ):
@@ -269,12 +259,11 @@ class World(logging.Handler):
             await dispatcher.signal(self._task.id, new_signal("go", 7, "key"))
 
     async def _keep_signalling(self) -> None:
-        """Send the same signal twice, and again whenever a broker may have lost it."""
+        """Send the same signal twice."""
         await asyncio.sleep(2 * self.scenario.wait_s)
-        for number in itertools.count():
-            if number < 2 or (set(self.events) & set(BROKER_EVENTS) and not self._rows("signals") and self._rows(OPEN)):
-                self._request(partial(self._ask, "signal", self._signal))
-            await asyncio.sleep(0.5 if number < 2 else COLLECT_S)
+        for _ in range(2):
+            self._request(partial(self._ask, "signal", self._signal))
+            await asyncio.sleep(0.5)
 
     def _rows(self, prefix: str) -> list[bytes]:
         return [item.value for item in self._shard.rows.scan(USER, "", prefix, 1000)]
@@ -316,7 +305,7 @@ class World(logging.Handler):
         assert steps == ["plan", "send"][: len(steps)]
         if head.state == SUCCEEDED and self.scenario.wait_s:
             assert self._rows("naps") == self._rows("signals") == [b"1"], "a commit point was lost"
-        if task is None:  # A broker can lose a task that has no journal yet, or one that has ended.
+        if task is None:  # A restore can lose a task that has no journal yet, or one that has ended.
             return
         assert (task.state == SUCCEEDED) == (head.state == SUCCEEDED), "the record and the journal disagree"
         output, expected = list(self._output.values()), OUTPUT * self.scenario.has_steps
@@ -327,7 +316,7 @@ class World(logging.Handler):
             assert any("cancel" in event for event in self.events)
         else:
             assert task.state == FAILED
-            assert task.failures >= task.attempts_max or set(self.events) & set(BROKER_EVENTS)
+            assert task.failures >= task.attempts_max or set(self.events) & set(RESTORE_EVENTS)
 
     def _expire(self) -> None:
         count, self._is_expiring = self._rows("count"), True
@@ -385,18 +374,16 @@ class World(logging.Handler):
             self._start_executor()
         if "dispatcher" in event:
             self._dispatcher_process.freeze(pause_s)
-        if event in BROKER_EVENTS:
-            if self._is_replayed:  # Only a later look at the journal finds a replay whose attempt had not opened it.
-                self._stay_for((LEASES_KEPT + 2) * self._config.tasks.lease_s)
+        if event in RESTORE_EVENTS:
             stored = [each for each in self.snapshots if records.OPEN + self._task.id in each] or [dict(self.records)]
-            earlier = {} if event == "lose record" else stored[-1 if event == "rewind" else 0]
+            earlier = {} if event == "lose record" else stored[0]
             if event == "forget replay":
                 earlier = next((each for each in self.snapshots if records.DEAD + self._task.id in each), earlier)
             self.records.clear()
             self.records.update(earlier)
             self.snapshots.clear()
             self.writers.pop(id(self.records), None)
-        if "dispatcher" in event or event in ("move", "rewind and cancel"):
+        if "dispatcher" in event or event == "move":
             self._start_dispatcher()
         if "cancel" in event:
             self._request(partial(self._ask, "", self._cancel))
@@ -439,11 +426,11 @@ class World(logging.Handler):
 
     def _start_dispatcher(self) -> None:
         process = self._dispatcher_process = Process(self.network, "dispatcher")
-        self._dispatcher, watch = None, BrokerWatch(PARTITION, self._clock)
+        self._dispatcher = None
 
         async def run() -> None:
             while self._dispatcher_process is process:
-                home, journals = Store(self, self._home), self._journals("dispatcher")
+                home, journals = Store(self, self.records), self._journals("dispatcher")
                 dispatcher = Dispatcher(
                     PARTITION,
                     1,
@@ -452,7 +439,6 @@ class World(logging.Handler):
                     cast(Any, self),
                     journals,
                     self._clock,
-                    watch,
                     make_grants(self._clock),
                 )
                 with suppress(CoordinatorError):
@@ -520,7 +506,7 @@ class World(logging.Handler):
                 router=router,
                 cache=cast(Any, None),
                 settings=self._config.tasks,
-                quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None)),
+                quotas=cast(Any, SimpleNamespace(allocate=allocate, spare_slots=None, overdrawn={})),
                 pause_pool=lambda *_: None,
                 full_users=FullUsers(),
                 sandboxes=cast(Any, None),

@@ -24,7 +24,6 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
-from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
 from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.journal.store import Journals
@@ -82,7 +81,7 @@ def result_frame(assignment: TaskAssignment, outcome: str = "SUCCEEDED", **field
 
 
 class LocalPool:
-    """One partition with any backends. Like a worker, it replaces a dispatcher that has stopped."""
+    """One partition. Like a worker, it replaces a dispatcher that has stopped."""
 
     def __init__(self, settings: TaskSettings | None = None, clock: Clock | None = None) -> None:
         self.config = ClusterConfig(name=uuid.uuid4().hex, tasks=settings or TaskSettings())
@@ -105,8 +104,8 @@ class LocalPool:
             await dispatcher.close()
 
     def move_to(self, clock: Clock) -> None:
-        """Start later dispatchers as another worker would: with its clock, and no memory of the brokers."""
-        self._clock, self._watch = clock, BrokerWatch(PARTITION, clock)
+        """Start later dispatchers as another worker would: with its clock."""
+        self._clock = clock
 
     def store(self) -> EmbeddedStore:
         """Return a new, unopened embedded store for the partition."""
@@ -124,7 +123,6 @@ class LocalPool:
                     self,
                     self.journals,
                     self._clock,
-                    self._watch,
                     make_grants(self._clock),
                 )
             )
@@ -192,7 +190,6 @@ class LocalPool:
             self.journals,
             assignment,
             self.config.tasks.history_bytes_max,
-            may_be_rewound=False,
             has_lease=lambda: True,
             on_output=lambda: None,
             on_failure=lambda _: None,

@@ -15,15 +15,13 @@ from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from tests.support.faults import freezing
 from tests.support.waiting import WAIT_S, wait_until
-from tools.benchmarks.state.redis_cluster import SLOTS, RedisProcess
+from tools.benchmarks.state.redis_cluster import RedisProcess
 from tools.dev.conda_package import CondaPackage
 
 RABBITMQ = CondaPackage("rabbitmq-server", "4.2", "rabbitmq-server")
 PASSWORD = "hunter2/@"
 ENCODED_PASSWORD = "hunter2%2F%40"
 START_TIMEOUT_S = 2 * WAIT_S
-ACK_TIMEOUT_S = 2
-"""RabbitMQ's acknowledgement timeout in the tests."""
 
 
 @contextmanager
@@ -37,17 +35,10 @@ def frozen(daemon: Daemon) -> Iterator[None]:
 class RedisServer(RedisProcess):
     """One Redis server with the documented production settings."""
 
-    def __init__(self, binary: Path, directory: Path, *, is_clustered: bool = False) -> None:
-        self.port, self.bus_port = free_ports(2)
+    def __init__(self, binary: Path, directory: Path) -> None:
+        (self.port,) = free_ports(1)
         self.url = f"redis://:{ENCODED_PASSWORD}@127.0.0.1:{self.port}"
         options: dict[str, object] = {"requirepass": PASSWORD, "appendonly": "yes", "appendfsync": "always"}
-        if is_clustered:
-            options |= {
-                "cluster-enabled": "yes",
-                "cluster-port": self.bus_port,
-                "masterauth": PASSWORD,
-                "repl-diskless-sync-delay": 0,
-            }
         super().__init__(binary, self.port, directory / str(self.port), options)
 
     def call(self, *command: str | int | bytes) -> Any:
@@ -71,32 +62,6 @@ class RedisServer(RedisProcess):
     def start(self) -> None:
         super().start()
         self.wait_for(b"PONG", "PING")
-
-
-class RedisCluster:
-    """A Redis Cluster of three masters."""
-
-    def __init__(self, binary: Path, directory: Path) -> None:
-        self.nodes = [RedisServer(binary, directory, is_clustered=True) for _ in range(3)]
-        self.url = f"redis+cluster://:{ENCODED_PASSWORD}@" + ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
-        self._is_created = False
-
-    def start(self) -> None:
-        for node in self.nodes:
-            node.start()
-        if not self._is_created:
-            for index, node in enumerate(self.nodes):
-                node.call("CLUSTER", "SET-CONFIG-EPOCH", index + 1)
-                node.call("CLUSTER", "ADDSLOTSRANGE", index * SLOTS // 3, (index + 1) * SLOTS // 3 - 1)
-                for other in self.nodes[:index]:
-                    node.call("CLUSTER", "MEET", "127.0.0.1", other.port, other.bus_port)
-            self._is_created = True
-        for node in self.nodes:
-            node.wait_for(b"cluster_state:ok", "CLUSTER", "INFO")
-
-    def kill(self) -> None:
-        for node in self.nodes:
-            node.kill()
 
 
 class _Server(Daemon):
@@ -133,7 +98,6 @@ class RabbitServer(_Server):
             "distribution.listener.interface = 127.0.0.1\n"
             "default_user = fleet\n"
             f"default_pass = {PASSWORD}\n"
-            f"consumer_timeout = {ACK_TIMEOUT_S * 1_000}\n"
         )
         environment = [
             "env",
@@ -147,8 +111,6 @@ class RabbitServer(_Server):
             f"RABBITMQ_ENABLED_PLUGINS_FILE={directory}/plugins",
             f"RABBITMQ_MNESIA_BASE={directory}/data",
             f"RABBITMQ_LOG_BASE={directory}/logs",
-            # The acknowledgement timeout is checked on each tick, by default once a minute.
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-rabbit channel_tick_interval 200",
             "RUNNING_UNDER_SYSTEMD=1",  # Makes the script exec the server, so that signals reach it.
         ]
         self._epmd = _Server([*environment, "epmd"], epmd_port, directory / "epmd.log")
@@ -163,7 +125,7 @@ class RabbitServer(_Server):
         self._epmd.kill()
 
 
-Broker = RedisServer | RedisCluster | RabbitServer
+Broker = RedisServer | RabbitServer
 B = TypeVar("B", bound=Broker)
 
 

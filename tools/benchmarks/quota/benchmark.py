@@ -101,7 +101,7 @@ async def _measure_peer(emit: Emit, load_s: float) -> None:
 
 
 async def _measure_ours(emit: Emit, load_s: float, users: int) -> None:
-    async with our_system("embedded", 1) as (system, client):
+    async with our_system(1) as (system, client):
         quotas = client.quotas
 
         async def leased(user: str) -> bool:

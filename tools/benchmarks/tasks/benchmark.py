@@ -9,8 +9,8 @@
 - With `--trace`, only `sla_share`, `start_ms` and `finish_ms` per balancer; see `run_trace`.
 
 Every system has two handler processes and the same `slots` in total. Handlers are async where that is native.
-Redis has no persistence. PostgreSQL syncs one copy, and our embedded backend two. Only ours uses TLS. Everything shares
-one machine. For a peer, `backend` is the backend of ours that it is compared with; its settings are in peers.py.
+Redis has no persistence. PostgreSQL syncs one copy, and we two. Only ours uses TLS. Everything shares
+one machine. The peers' settings are in peers.py.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ from tools.benchmarks.tasks.sink import TIMEOUT_S, Run, Sink
 from tools.benchmarks.tasks.systems import System, our_system, peer_system
 from tools.dev.environment import InstallError
 
-BACKENDS = ("redis", "embedded")
 PACED_PER_S = 50
 CALLS = 100
 UNSTARTED_MAX = 1_000
@@ -65,12 +64,10 @@ def run(emit: Emit, size: Size | None = None) -> None:
     """Measure everything but the trace, in about four minutes."""
     size = size or Size()
     for slots in size.slots_per_process:
-        for backend in BACKENDS:
-            _run_or_skip(f"ours on {backend}", _measure_ours(emit, backend, slots, size))
+        uvloop.run(_measure_ours(emit, slots, size))
         for name in PEERS:
             _run_or_skip(name, _measure_peer(emit, name, slots, size))
-    for backend in BACKENDS:
-        _run_or_skip(f"the backlog on {backend}", _measure_backlog(emit, backend, size))
+    uvloop.run(_measure_backlog(emit, size))
     _measure_picks(emit)
 
 
@@ -110,14 +107,14 @@ def _run_or_skip(name: str, measurement: Coroutine[None, None, None]) -> None:
         print(f"tools/bench: skipped {name}: {error}", file=sys.stderr)
 
 
-async def _measure_ours(emit: Emit, backend: str, slots: int, size: Size) -> None:
-    async with our_system(backend, slots) as (system, _):
-        await _measure(emit, system, {"backend": backend, "slots": PROCESSES * slots}, size)
+async def _measure_ours(emit: Emit, slots: int, size: Size) -> None:
+    async with our_system(slots) as (system, _):
+        await _measure(emit, system, {"slots": PROCESSES * slots}, size)
 
 
 async def _measure_peer(emit: Emit, name: str, slots: int, size: Size) -> None:
     async with peer_system(name, slots) as system:
-        await _measure(emit, system, {"backend": PEERS[name].backend, "slots": PROCESSES * slots}, size)
+        await _measure(emit, system, {"slots": PROCESSES * slots}, size)
 
 
 async def _measure(emit: Emit, system: System, params: Params, size: Size) -> None:
@@ -176,9 +173,9 @@ async def _start_ms(sink: Sink, submit: Callable[[int], Awaitable[object]], size
     return [1_000 * each.start_s for each in runs]
 
 
-async def _measure_backlog(emit: Emit, backend: str, size: Size) -> None:
+async def _measure_backlog(emit: Emit, size: Size) -> None:
     """Measure P0 while the backlog drains at the default rate limit. No slots are reserved."""
-    async with our_system(backend, 16) as (system, client):
+    async with our_system(16) as (system, client):
 
         async def submit(number: int) -> None:
             await client.tasks.submit("record", {"number": number}, priority="P0")
@@ -191,11 +188,11 @@ async def _measure_backlog(emit: Emit, backend: str, size: Size) -> None:
                 for outcome in await client.tasks.submit_many({"name": "background"} for _ in range(1_000)):
                     if isinstance(outcome, Exception):
                         raise outcome
-            params: Params = {"backend": backend, "class": "P0", "waiting": backlog}
+            params: Params = {"class": "P0", "waiting": backlog}
             emit_quantiles(emit, OURS, "start_ms", "ms", params, await _start_ms(system.sink, submit, size))
             resident_mib.append(system.processes["dispatcher"].memory_info().rss / 2**20)
         growth_mib = resident_mib[1] - resident_mib[0]
-        emit(OURS, "dispatcher_growth_mib", growth_mib, "MiB", {"backend": backend, "waiting": size.backlog})
+        emit(OURS, "dispatcher_growth_mib", growth_mib, "MiB", {"waiting": size.backlog})
 
 
 def _measure_picks(emit: Emit) -> None:
@@ -219,7 +216,7 @@ async def _measure_trace(emit: Emit, offsets_s: Sequence[float], sizes: Sequence
     slots, workers, classes = 8, 3, list(CLASSES.values())
     mean_s = TRACE_UTILIZATION * slots * (workers - 1 + 1 / SLOWDOWN) / TRACE_PER_S
     pools = tuple(PoolSettings(name, balancer=name, slow_start_s=0) for name in ALGORITHMS)  # type: ignore[arg-type]
-    async with our_system("embedded", slots, app="trace_app", workers=workers, pools=pools) as (system, client):
+    async with our_system(slots, app="trace_app", workers=workers, pools=pools) as (system, client):
         slow_pid = system.processes["dispatcher"].pid
 
         async def submit(name: str, number: int) -> None:
@@ -229,7 +226,7 @@ async def _measure_trace(emit: Emit, offsets_s: Sequence[float], sizes: Sequence
 
         for name in ALGORITHMS:
             runs = await _replay(system.sink, partial(submit, name), offsets_s)
-            params = {"backend": "embedded", "balancer": name}
+            params = {"balancer": name}
             emit_quantiles(emit, OURS, "start_ms", "ms", params, [1_000 * each.start_s for each in runs])
             emit_quantiles(emit, OURS, "finish_ms", "ms", params, [1_000 * each.finish_s for each in runs])
             emit(OURS, "lost_tasks", len(sizes) - len({each.number for each in runs}), "tasks", params)

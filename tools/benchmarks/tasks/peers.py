@@ -25,8 +25,8 @@ class Peer:
 
     pins: tuple[str, ...] = ()
     """The packages that it needs beyond the development environment."""
-    backend = "redis"
-    """Our backend that it is compared with."""
+    server = "redis"
+    """Where it keeps its queue."""
     result_keys: str
     task: Any
 
@@ -137,7 +137,7 @@ class Procrastinate(Peer):
     """Defaults. It keeps each job's final status, but has no store for return values."""
 
     pins = ("procrastinate==3.10.0",)
-    backend = "embedded"
+    server = "postgres"
 
     def configure(self) -> None:
         library = import_module("procrastinate")

@@ -20,7 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tools.benchmarks.result import OURS
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers
@@ -119,7 +119,7 @@ async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
     async with Testbed() as testbed:
         if kind.pins:
             os.environ["PYTHONPATH"] += f"{os.pathsep}{add_packages(*kind.pins)}"
-        peer = kind(testbed.start_redis() if kind.backend == "redis" else testbed.start_postgres(), slots)
+        peer = kind(testbed.start_redis() if kind.server == "redis" else testbed.start_postgres(), slots)
         await testbed.enter_async_context(peer.connected())
         command = (sys.executable, "-m", peers.__name__, name, peer.url, str(slots))
         for number in range(1, peer.workers + 1):
@@ -129,23 +129,21 @@ async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
 
 @asynccontextmanager
 async def our_system(
-    backend: str,
     slots: int,
     *,
     app: str = "app",
     workers: int = peers.PROCESSES,
     pools: tuple[PoolSettings, ...] = (),
 ) -> AsyncIterator[tuple[System, AsyncClusterClient]]:
-    """Run one master, and workers with one handler process each. Raises PackageError if Redis is unavailable."""
+    """Run one master, and workers with one handler process each."""
     async with Testbed() as testbed:
-        url = testbed.start_redis() if backend == "redis" else backend
         os.environ[SLOTS_VARIABLE] = str(slots)
 
         def configure(config: ClusterConfig) -> ClusterConfig:
             return replace(
                 config,
                 placement=replace(config.placement, shards=4, replicas=2),
-                tasks=TaskSettings(queues=QueueSettings(url, url, url, url), pools=pools),
+                tasks=TaskSettings(pools=pools),
                 workers=tuple(replace(each, app=f"tools.benchmarks.tasks.app:{app}") for each in config.workers),
             )
 

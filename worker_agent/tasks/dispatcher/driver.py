@@ -1,12 +1,11 @@
-"""Run one partition's `DispatchMachine` against its backends.
+"""Run one partition's `DispatchMachine` against its shard.
 
 A single loop takes everything that has arrived, applies it, commits once, and only then answers callers and executors.
 The exception is a success that is already in its journal: callers learn of it first, and its record can share the next
 turn's commit.
 
 Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
-storage exactly as after a failover. A store that cannot be opened takes only its own queues offline. When it returns,
-the dispatcher restarts to load it.
+storage exactly as after a failover.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,7 +32,6 @@ from coordinator.api.v1.user_pb2 import EraseUserTasksResponse
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import (
-    BackendUnavailable,
     CoordinatorError,
     NotPrimary,
     OutcomeUnknown,
@@ -49,15 +47,12 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.tasks import model
-from worker_agent.tasks.backends import brokers
-from worker_agent.tasks.backends.interface import RecordStore
-from worker_agent.tasks.dispatcher.backlog import BacklogPump
-from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch, WatchedStore
+from worker_agent.state.embedded import RecordStore
 from worker_agent.tasks.dispatcher.children import Descendants, Relatives
 from worker_agent.tasks.dispatcher.decisions import failures, lifecycle, messages
 from worker_agent.tasks.dispatcher.decisions.admission import admit, interrupts
 from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
-from worker_agent.tasks.dispatcher.decisions.machine import LEASE_MARGIN, DispatchMachine
+from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.decisions.queues import Phase
 from worker_agent.tasks.dispatcher.decisions.table import Turn
 from worker_agent.tasks.dispatcher.erasure import Erasures
@@ -65,7 +60,6 @@ from worker_agent.tasks.dispatcher.holders import Holders
 from worker_agent.tasks.dispatcher.records import DONE, EXPIRED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.suspended import Children, ChildWatch
 from worker_agent.tasks.journal import taken
-from worker_agent.tasks.journal.collector import LEASES_KEPT
 from worker_agent.tasks.journal.layout import Address
 from worker_agent.tasks.journal.store import Journals
 
@@ -75,8 +69,6 @@ Listener = Callable[[Task | None], None]
 
 FINISH_DELAY_S = 0.01
 """How long the record of a journaled success waits for another change to share its commit."""
-PROBE_S = 0.5
-PING_S = 2.0
 SWEEP_S_MAX = 60.0
 INBOX_EVENTS_MAX = 10_000
 SEALS_MAX = 200
@@ -86,19 +78,9 @@ CANCEL_WAIT_S = 1.0
 REWIND_CHECK_S = 1.0
 """The pause after each page of suspended tasks whose journals a new dispatcher checks."""
 CHECKED_LINEAGE = "checked_lineage"
-"""The row with the home store's lineage as of the last complete check."""
+"""The row with the shard's lineage as of the last complete check."""
 
 _log = logging.getLogger(__name__)
-
-
-class HomeStore(RecordStore, Protocol):
-    """The embedded store. It decides who the dispatcher is, even if every queue uses a broker."""
-
-    async def stored_fence(self) -> int: ...
-
-    async def lineage(self) -> str: ...
-
-    async def confirm(self) -> None: ...
 
 
 class NextStage(Children, Relatives, taken.BlobRouter, Protocol):
@@ -137,11 +119,10 @@ class Dispatcher:
         partition: str,
         partitions: int,
         config: ClusterConfig,
-        home: HomeStore,
+        home: RecordStore,
         next_stage: NextStage,
         journals: Journals,
         clock: Clock,
-        watch: BrokerWatch,
         grants: Grants,
         observe: Callable[[Turn], None] = lambda _: None,
         user_weight: Callable[[str], float] = lambda _: 1,
@@ -157,7 +138,6 @@ class Dispatcher:
         self._partitions = partitions
         self._config = config
         self._home = home
-        self._watch = watch
         self._grants = grants
         self._next_stage = next_stage
         self._observe = observe
@@ -178,11 +158,9 @@ class Dispatcher:
         """The current stream of each instance, as the machine knows it."""
         self._streams: set[Attachment] = set()
         self._listeners: dict[str, list[Listener]] = {}
-        self._pumps: dict[str, BacklogPump] = {}
         self._erasing: list[str] = []
         """Unfinished tasks of erased users, oldest first. Each turn ends a page of them."""
         self._sealing = asyncio.Semaphore(SEALS_MAX)
-        self._resources = AsyncExitStack()
         self._tasks = BackgroundTasks(self._on_task_error)
         self._tasks.spawn(self._run())
 
@@ -215,10 +193,9 @@ class Dispatcher:
         self._tasks.cancel()
 
     async def close(self) -> None:
-        """Stop and release the backend connections."""
+        """Stop, and wait for the background work to end."""
         self.stop(NotPrimary("the worker is shutting down"))
         await self._tasks.wait()
-        await self._resources.aclose()
 
     # Requests
 
@@ -231,12 +208,18 @@ class Dispatcher:
         """
         if len(self._inbox) >= INBOX_EVENTS_MAX:
             raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
+        new_nonces: set[str] = set()
 
         def submit_one(submission: TaskSubmission) -> SubmitOutcome:
             try:
                 task = admit(submission, self.partition, catalog, self._config.tasks, self._turn_ms)
                 is_promised = submission.is_committed or task.id in promised
-                is_new = self.machine.submit(task, interrupts(submission, catalog), is_promised=is_promised)
+                is_in_order = not submission.after_nonce or submission.after_nonce in new_nonces
+                is_new = self.machine.submit(
+                    task, interrupts(submission, catalog), is_promised=is_promised, is_in_order=is_in_order
+                )
+                if is_new:
+                    new_nonces.add(submission.nonce)
                 return SubmitOutcome(id=task.id, is_duplicate=not is_new)
             except CoordinatorError as error:
                 return SubmitOutcome(error=encode_error(error))
@@ -271,8 +254,6 @@ class Dispatcher:
         table = self.machine.table
 
         def take() -> tuple[str, list[task_pb2.PendingTask]]:
-            if table.is_partial:  # An offline store may hold an earlier message.
-                raise self.machine.not_found(task_id)
             if (found := messages.take(table, task_id, request)) is None:
                 raise TaskNotFound(f"attempt {request.attempt} of task {task_id} is no longer running")
             return table.entries[task_id].user, found
@@ -299,11 +280,7 @@ class Dispatcher:
         return await self._request(replay, [task_id])
 
     async def erase_user(self, user: str, generation: int, wait_s: float) -> EraseUserTasksResponse:
-        """End a user's tasks of earlier generations, and wait for a while until their records are deleted.
-
-        Raises:
-            BackendUnavailable: A store is offline. Its records are deleted when it returns.
-        """
+        """End a user's tasks of earlier generations, and wait for a while until their records are deleted."""
         generations = self.machine.generations
         if generations.of(user) < generation <= generations.start:
             return EraseUserTasksResponse(generation_in_use=generations.start)
@@ -311,8 +288,6 @@ class Dispatcher:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._erasures.is_purged.wait(), wait_s)
         self.check_running()
-        if self.machine.table.is_partial:
-            raise BackendUnavailable(next(iter(self.machine.problems.values())))
         return EraseUserTasksResponse(is_done=self._erasures.is_purged.is_set() and not self._erasing)
 
     async def _erase(self, user: str, generation: int) -> None:
@@ -354,20 +329,11 @@ class Dispatcher:
         """Return the partition's statistics."""
         stats = self.machine.stats(self.clock.monotonic(), self.clock.wall_ms())
         stats.index = model.split_partition(self.partition)[1]
-        for queue in model.QUEUES:
-            backend = self._config.tasks.queues.backend(queue)
-            stats.queues.add(name=queue, backend=backend, problem=self.machine.problems.get(queue, ""))
         return stats
 
     def samples(self) -> PartitionSamples:
-        """Return the partition's metrics for the leader, or only the reason why some of its tasks are unreadable."""
-        samples = PartitionSamples(partition=self.partition)
-        if not self.machine.table.is_partial:
-            samples = self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
-        samples.problem = next(iter(self.machine.problems.values()), "")
-        if loss := self._watch.recent_loss:
-            samples.broker_loss.CopyFrom(loss)
-        return samples
+        """Return the partition's metrics for the leader."""
+        return self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
 
     # Executors
 
@@ -415,23 +381,16 @@ class Dispatcher:
     # Startup
 
     async def _load(self) -> None:
-        # The clock keeps fences growing when the shard is restored from a backup but a broker is not.
+        # The fence is also the first generation of new tasks, and generations are times.
         fence = max(await self._home.stored_fence() + 1, self.clock.wall_ms())
         await self._home.open(fence)
-        urls = {queue: self._config.tasks.queues.url(queue) for queue in model.QUEUES}
-        opened = {url: await self._open_store(url, fence) for url in set(urls.values())}
-        offline = {queue: found for queue, url in urls.items() if isinstance(found := opened[url], str)}
-        online = {queue: found for queue, url in urls.items() if not isinstance(found := opened[url], str)}
-        brokered = [queue for queue in online if brokers.has_backlog(urls[queue], queue)]
         rng = random.Random()
-        self.records = await Records.load(online, self._config.tasks.history_bytes_max)
+        self.records = await Records.load(self._home, self._config.tasks.history_bytes_max)
         self.machine = DispatchMachine(
             self._config.tasks,
             model.split_partition(self.partition)[0],
             rng,
             partitions=self._partitions,
-            brokered_queues=brokered,
-            offline_queues=offline,
             user_weight=self._user_weight,
             primary_of=self._primary_of,
         )
@@ -451,38 +410,6 @@ class Dispatcher:
         for _ in range(0, len(table.entries), model.BATCH_TASKS_MAX):
             table.place_recovered(self.clock.wall_ms(), model.BATCH_TASKS_MAX)
             await asyncio.sleep(0)
-        table.turn.publishes.clear()  # Each pump publishes them when it connects.
-        for queue in brokered:
-            make = partial(brokers.make_backlog, urls[queue], self._config.name, self.partition, queue)
-            self._pumps[queue] = BacklogPump(queue, self.machine, make, partial(self._on_delivery, queue))
-            self._tasks.spawn(self._pumps[queue].run())
-        for pump in self._pumps.values():
-            await pump.has_tried.wait()
-
-    async def _open_store(self, url: str, fence: int) -> RecordStore | str:
-        """Return the open store for a backend URL, or why it is offline."""
-        if not brokers.has_store(url):
-            return self._home
-        try:
-            store = brokers.make_store(url, self._config.name, self.partition)
-            self._resources.push_async_callback(store.close)
-            await store.open(fence)
-            return await self._watch.watch(url, store, self._home)
-        except BackendUnavailable as error:
-            _log.warning("dispatcher %s: %s", self.partition, error)
-            self._tasks.spawn(self._probe(url, fence))
-            return str(error)
-
-    async def _probe(self, url: str, fence: int) -> None:
-        while self.failure is None:
-            await asyncio.sleep(PROBE_S)
-            with suppress(BackendUnavailable):
-                store = brokers.make_store(url, self._config.name, self.partition)
-                try:
-                    await store.open(fence)
-                finally:
-                    await store.close()
-                raise NotPrimary("restarting because a backend is available again")
 
     # The loop
 
@@ -496,15 +423,12 @@ class Dispatcher:
         self._children = ChildWatch(self.machine.table.parents, self._next_stage, self._wake_task)
         self._tasks.spawn(self._children.run())
         loop, settings = asyncio.get_running_loop(), self._config.tasks
-        remote = [store for store in self.records.stores if isinstance(store, WatchedStore)]
-        sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
+        sweep_s = min(SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
         sweep_at_s = self.clock.monotonic() + sweep_s
         while True:
             self._wake.clear()
             await self._turn()
             if self.clock.monotonic() >= sweep_at_s or self.records.history_bytes > settings.history_bytes_max:
-                for store in remote:
-                    await store.ping()
                 sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
             is_erasing = bool(self._erasing) or await self._erasures.purge_page()
             wake_at_s = min(self.machine.wake_at_s, self._holders.wake_at_s, sweep_at_s, self._finish_at_s)
@@ -584,11 +508,9 @@ class Dispatcher:
         entries = self.machine.table.entries
         evicted = [each for each in task_ids if each in entries and entries[each].record is None]
         keys = [OPEN + each for each in evicted] + [DONE + each for each in task_ids if each not in entries]
-        if task_ids and not keys:  # Before confirming a duplicate from memory, let a store report lost data.
-            keys = [DONE + task_ids[0]]
         found = await self.records.read(keys)
         if any(each not in found for each in evicted):
-            raise BackendUnavailable("the backend has lost task records")
+            raise NotPrimary("the shard no longer has the record of a waiting task")
         self.machine.supply(found.values())
 
     def _perform(self, turn: Turn) -> None:
@@ -606,10 +528,6 @@ class Dispatcher:
             if task_id in self._listeners and task.state in model.FINAL_STATES:
                 for listener in self._listeners[task_id]:
                     listener(task)
-        for queue, task_id in turn.acks:
-            self._pumps[queue].ack(task_id)
-        for entry in turn.publishes:
-            self._pumps[entry.queue].publish(entry)
         for task in turn.forwards:
             self._tasks.spawn(self._forward(task))
         for task in turn.seals:
@@ -707,15 +625,7 @@ class Dispatcher:
             await asyncio.sleep(backoff.next_s())
 
     async def _restore_replays(self) -> None:
-        """Find replays that only a journal remembers. Whatever rewinds a record also restarts its dispatcher."""
-        await self._compare_runs()
-        if any(isinstance(store, WatchedStore) for store in self.records.stores):
-            # A forgotten attempt can still write until its lease ends, and a write can be delayed beyond that.
-            for leases in (LEASE_MARGIN, LEASES_KEPT):
-                await asyncio.sleep(leases * self._config.tasks.lease_s)
-                await self._compare_runs()
-
-    async def _compare_runs(self) -> None:
+        """Find replays that only a journal remembers, because a backup is not one cut across shards."""
         task_ids = [*self.machine.table.dead, *await self.records.newest_ids(EXPIRED_INDEX, sys.maxsize)]
         for start in range(0, len(task_ids), PAGE_ROWS):
             for task in (await self.records.find(task_ids[start : start + PAGE_ROWS])).values():
@@ -727,11 +637,10 @@ class Dispatcher:
     async def _wake_rewound(self) -> None:
         """Wake the tasks whose records wait for a signal that, by their journals, they have already had.
 
-        That reads each task's journal, so it is skipped if no record can have been rewound. A broker's always can.
+        That reads each task's journal, so it is skipped unless a restore or a recovery may have rewound the shard.
         """
-        is_embedded = self.records.stores == [self._home] and not self.machine.table.is_partial
         lineage = (await self._home.lineage()).encode()
-        if is_embedded and await self._home.read([CHECKED_LINEAGE]) == [lineage]:
+        if await self._home.read([CHECKED_LINEAGE]) == [lineage]:
             return
         task_ids = [entry.id for entry in self.machine.table.entries.values() if entry.phase is Phase.SUSPENDED]
         for start in range(0, len(task_ids), PAGE_ROWS):
@@ -741,9 +650,8 @@ class Dispatcher:
                     if head.steps != task.wait.steps or head.state:
                         await self._request(partial(self.machine.wake, task.id), [task.id])
             await asyncio.sleep(REWIND_CHECK_S)
-        if is_embedded:
-            with suppress(TooFewReplicas):  # The next dispatcher checks again.
-                await self._home.commit({CHECKED_LINEAGE: lineage})
+        with suppress(TooFewReplicas):  # The next dispatcher checks again.
+            await self._home.commit({CHECKED_LINEAGE: lineage})
 
     def _wake_task(self, task_id: str) -> None:
         self._post(_Event(partial(self.machine.wake, task_id), [task_id]))
@@ -755,9 +663,6 @@ class Dispatcher:
                 async with self._sealing:
                     return await call()
             await asyncio.sleep(backoff.next_s())
-
-    def _on_delivery(self, queue: str, task_ids: list[str]) -> None:
-        self._post(_Event(partial(self.machine.table.deliver, queue, task_ids)))
 
     def _post(self, event: _Event) -> None:
         if self.failure is None:

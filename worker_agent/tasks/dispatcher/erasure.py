@@ -1,10 +1,9 @@
 """Store a partition's erasures, and delete the records of the erased tasks.
 
-    erased/DIGEST    in the embedded store: a user's generation
-    purged           in every store: `Generations.total` as of the last complete purge
+    erased/DIGEST    a user's generation
+    purged           `Generations.total` as of the last complete purge
 
-A store whose `purged` row differs is due for a purge. That resumes an interrupted erasure, and also deletes the records
-that a broker brings back, because it rewinds this row with them.
+If the `purged` row differs, a purge is due. That resumes an interrupted erasure.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from __future__ import annotations
 import asyncio
 
 from coordinator.api.v1.task_pb2 import Task
-from worker_agent.tasks.backends.interface import RecordStore
+from worker_agent.state.embedded import RecordStore
 from worker_agent.tasks.dispatcher.decisions.generations import user_digest
 from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, OPEN, PAGE_ROWS, Records, scan_rows
@@ -21,7 +20,7 @@ ERASED, PURGED = "erased/", "purged"
 
 
 class Erasures:
-    """Its methods raise the errors of the stores, and must not overlap other commits."""
+    """Its methods raise the errors of the store, and must not overlap other commits."""
 
     def __init__(self, home: RecordStore, records: Records, machine: DispatchMachine) -> None:
         self.is_purged = asyncio.Event()
@@ -31,17 +30,16 @@ class Erasures:
         self._generations = machine.generations
         self._table = machine.table
         self._unsaved: dict[str, bytes | None] = {}
-        self._cursors: list[tuple[RecordStore, str, str]] = []
-        """What remains to be scanned: a store, a prefix, and the last key seen."""
+        self._cursors: list[tuple[str, str]] = []
+        """What remains to be scanned: a prefix, and the last key seen."""
         self._pass_total = 0
 
     async def load(self) -> None:
         """Read the generations, and finish any purge that is due. Call this before recovering tasks."""
         async for key, value in scan_rows(self._home, ERASED):
             self._generations.add(key.removeprefix(ERASED), int(value))
-        for store in self._stores() if self._generations.total else ():
-            if await store.read([PURGED]) != [b"%d" % self._generations.total]:
-                self.is_purged.clear()
+        if self._generations.total and await self._home.read([PURGED]) != [b"%d" % self._generations.total]:
+            self.is_purged.clear()
         while not self.is_purged.is_set():
             await self.purge_page()
             await asyncio.sleep(0)
@@ -64,22 +62,17 @@ class Erasures:
             return False
         if not self._cursors:  # Erasures that arrive during a pass share the next one.
             self._pass_total = self._generations.total
-            self._cursors = [(store, prefix, "") for store in self._stores() for prefix in (OPEN, DONE)]
-        store, prefix, after = self._cursors.pop()
-        if page := await store.scan(prefix, after, PAGE_ROWS):
-            self._cursors.append((store, prefix, page[-1][0]))
+            self._cursors = [(OPEN, ""), (DONE, "")]
+        prefix, after = self._cursors.pop()
+        if page := await self._home.scan(prefix, after, PAGE_ROWS):
+            self._cursors.append((prefix, page[-1][0]))
             tasks = (Task.FromString(value) for _, value in page)
             if erased := [each for each in tasks if self._generations.is_erased(each)]:
-                await self._records.delete(store, erased)
+                await self._records.delete(erased)
                 for task in erased:
                     self._table.pop_dead(task.id)
         if self._cursors or self._pass_total != self._generations.total:
             return True
-        for store in self._stores():
-            await store.commit({PURGED: b"%d" % self._pass_total})
+        await self._home.commit({PURGED: b"%d" % self._pass_total})
         self.is_purged.set()
         return False
-
-    def _stores(self) -> list[RecordStore]:
-        # Queues that were switched to a broker have left their records in the embedded store.
-        return list(dict.fromkeys([self._home, *self._records.stores]))

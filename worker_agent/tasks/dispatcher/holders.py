@@ -26,7 +26,7 @@ from coordinator.common.model import Clock
 from coordinator.common.model.errors import InvalidRequest, TooFewReplicas
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from worker_agent.tasks.backends.interface import RecordStore
+from worker_agent.state.embedded import RecordStore
 from worker_agent.tasks.dispatcher.decisions.machine import OVERDUE_LEASES, DispatchMachine, Instance
 from worker_agent.tasks.dispatcher.records import scan_rows
 

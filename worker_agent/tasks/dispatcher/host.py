@@ -25,9 +25,7 @@ from coordinator.features.tasks.router import TaskRouter
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.state.interface import ShardHost
-from worker_agent.tasks.backends.brokers import check_settings, load_client
 from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
-from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 from worker_agent.tasks.journal.store import Journals
@@ -58,9 +56,6 @@ class Dispatchers:
         grants: Grants,
         instance_weight: Callable[[str], float],
     ) -> None:
-        # Report a missing library at start-up, and keep its slow import out of a failover.
-        for url in set(map(config.tasks.queues.url, model.QUEUES)) - {"embedded"}:
-            load_client(url)
         self.worker_id = worker_id
         self.router = router
         self.grants = grants
@@ -73,7 +68,6 @@ class Dispatchers:
         self._quotas = quotas
         self._clock = clock
         self._running: dict[str, Dispatcher] = {}
-        self._watches: dict[str, BrokerWatch] = {}
         self._catalog_refreshes: dict[str, asyncio.Task[None]] = {}
         self._loops: list[asyncio.Task[None]] = []
         self._closing = BackgroundTasks()
@@ -114,24 +108,9 @@ class Dispatchers:
         """Return the statistics of the partitions dispatched here."""
         return [each.stats() for each in self._running.values() if each.is_loaded and each.failure is None]
 
-    async def check_brokers(self) -> dict[str, list[str]]:
-        """Return warnings about the settings of each queue's broker, by queue."""
-        urls = {queue: self._config.tasks.queues.url(queue) for queue in model.QUEUES}
-        distinct = list(set(urls.values()))
-        warnings = dict(zip(distinct, await asyncio.gather(*map(check_settings, distinct)), strict=True))
-        return {queue: warnings[url] for queue, url in urls.items()}
-
     def samples(self) -> list[PartitionSamples]:
         """Return the metrics of the partitions dispatched here."""
         return [each.samples() for each in self._running.values() if each.is_loaded and each.failure is None]
-
-    @property
-    def problem(self) -> str:
-        """A backend outage that affects a dispatcher here, or ""."""
-        # Every heartbeat reads this, so avoid stats(), which visits each dead letter.
-        machines = (each.machine for each in self._running.values() if each.is_loaded and each.failure is None)
-        problems = (item for machine in machines for item in machine.problems.items())
-        return next((f"queue {queue} is unavailable: {problem}" for queue, problem in problems if problem), "")
 
     @property
     def waiting(self) -> int:
@@ -158,7 +137,6 @@ class Dispatchers:
                 self.router,
                 self.journals,
                 self._clock,
-                self._watches.setdefault(partition, BrokerWatch(partition, self._clock)),
                 self.grants,
                 partial(self.metrics.observe, pool),
                 user_weight=lambda user: self._quotas.latest().weight(user),

@@ -80,10 +80,7 @@ class TaskMetrics(Collector):
                     family.add_metric((each.pool, str(each.index), CLASSES[row.priority].name), getattr(row, attribute))
             yield family
         slots = GaugeMetricFamily(PREFIX + "task_slots", "Slots on routable instances.", labels=labels)
-        up = GaugeMetricFamily(PREFIX + "task_queue_up", "1 if the queue's backend works.", labels=(*labels, "queue"))
         for each in partitions:
             values = each.pool, str(each.index)
             slots.add_metric(values, sum(instance.slots for instance in each.instances if not instance.excluded_reason))
-            for queue in each.queues:
-                up.add_metric((*values, queue.name), int(not queue.problem))
-        yield from (slots, up)
+        yield slots

@@ -1,4 +1,4 @@
-"""How a partition's task records are laid out in its record stores.
+"""How a partition's task records are laid out in its shard.
 
     open/ID              an unfinished task
     done/ID              a finished task
@@ -12,7 +12,7 @@
 The tasks of a user who fills much of the history are *surplus*, and go first when it is over its budget. Their age rows
 are under age/surplus-INDEX, and `surplus_bytes` is their part of the sum.
 
-The rows of one task always change atomically. A turn is one commit per store unless it is very large.
+The rows of one task always change atomically. A turn is one commit unless it is very large.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from cachetools import LRUCache
 
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.options import DAY_S
-from coordinator.features.tasks.model import BATCH_TASKS_MAX, CLASSES, FINAL_STATES, Priority, batches
-from worker_agent.tasks.backends.interface import RecordStore
+from coordinator.features.tasks.model import BATCH_TASKS_MAX, FINAL_STATES, Priority, batches
+from worker_agent.state.embedded import RecordStore
 from worker_agent.tasks.dispatcher.decisions.holdings import Holding
 from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, SUCCEEDED
 from worker_agent.tasks.dispatcher.decisions.table import DeadLetter, Turn
@@ -89,46 +89,40 @@ class _Group(NamedTuple):
 
 
 class Records:
-    """Reads and writes task records. Methods raise the errors of the stores."""
+    """Reads and writes task records. Methods raise the errors of the store."""
 
-    def __init__(
-        self, stores: Mapping[str, RecordStore], totals: dict[RecordStore, Counter[str]], bytes_max: int
-    ) -> None:
-        self._by_queue = stores
+    def __init__(self, store: RecordStore, totals: Counter[str], bytes_max: int) -> None:
+        self._store = store
         self._totals = totals
         self._bytes_max = bytes_max
         self._recent_bytes = LRUCache[str, int](USERS_MAX)
         """By user. Halved whenever another budget's worth of tasks has finished."""
         self._until_halving_bytes = bytes_max
-        self.stores = list(totals)
 
     @classmethod
-    async def load(cls, stores: Mapping[str, RecordStore], bytes_max: int) -> Records:
-        """Take the open store of each queue that is online, and the history's budget. Queues may share a store."""
-        totals = {}
-        for store in dict.fromkeys(stores.values()):
-            values = (int(value or 0) for value in await store.read(TOTALS))
-            totals[store] = Counter(dict(zip(TOTALS, values, strict=True)))
-        return cls(stores, totals, bytes_max)
+    async def load(cls, store: RecordStore, bytes_max: int) -> Records:
+        """Take an open store and the history's budget."""
+        values = (int(value or 0) for value in await store.read(TOTALS))
+        return cls(store, Counter(dict(zip(TOTALS, values, strict=True))), bytes_max)
 
     @property
     def history_bytes(self) -> int:
         """The size of the finished records, except for dead letters."""
-        return sum(totals[HISTORY_BYTES] for totals in self._totals.values())
+        return self._totals[HISTORY_BYTES]
 
     async def commit(self, turn: Turn, now_ms: int) -> None:
         """Make a turn's changes durable."""
-        changes: defaultdict[RecordStore, dict[str, Rows]] = defaultdict(dict)
+        changes: dict[str, Rows] = {}
         indexes: dict[str, str] = {}
         growth: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        for task_id, letter in turn.removed_dead.items():
-            changes[self._store(letter.priority)][task_id] = {DONE + task_id: None, DEAD + task_id: None}
+        for task_id in turn.removed_dead:
+            changes[task_id] = {DONE + task_id: None, DEAD + task_id: None}
         for task_id, task in turn.removed_expired.items():
             group = _Group.of(EXPIRED_INDEX, task.finished_unix_ms, [task])
-            changes[self._store(task.priority)][task_id] = group.deletions()
+            changes[task_id] = group.deletions()
             growth[task_id].subtract(group.sizes())
         for task_id, task in turn.changed.items():
-            rows = changes[self._store(task.priority)].setdefault(task_id, {})
+            rows = changes.setdefault(task_id, {})
             if task.state not in FINAL_STATES:
                 rows[OPEN + task_id] = task.SerializeToString()
                 continue
@@ -143,31 +137,30 @@ class Records:
                 growth[task_id].update(group.sizes())
             else:
                 indexes[task_id] = FORWARDED_INDEX if task.state == FORWARDED else FINISHED_INDEX
-        for store, by_task in changes.items():
-            for batch in batches(by_task.items(), lambda item: sum(map(len, filter(None, item[1].values())))):
-                rows = {key: value for _, task_rows in batch for key, value in task_rows.items()}
-                added = Counter[str]()
-                grouped: defaultdict[tuple[str, bool], list[Task]] = defaultdict(list)
-                for task_id, _ in batch:
-                    if task_id in growth:
-                        added.update(growth[task_id])
-                    if task_id in indexes:
-                        grouped[indexes[task_id], turn.changed[task_id].is_surplus].append(turn.changed[task_id])
-                for (index, _), tasks in grouped.items():
-                    group = _Group.of(index, now_ms, tasks)
-                    rows |= group.rows()
-                    added.update(group.sizes())
-                await self._write(store, rows, added)
+        for batch in batches(changes.items(), lambda item: sum(map(len, filter(None, item[1].values())))):
+            rows = {key: value for _, task_rows in batch for key, value in task_rows.items()}
+            added = Counter[str]()
+            grouped: defaultdict[tuple[str, bool], list[Task]] = defaultdict(list)
+            for task_id, _ in batch:
+                if task_id in growth:
+                    added.update(growth[task_id])
+                if task_id in indexes:
+                    grouped[indexes[task_id], turn.changed[task_id].is_surplus].append(turn.changed[task_id])
+            for (index, _), tasks in grouped.items():
+                group = _Group.of(index, now_ms, tasks)
+                rows |= group.rows()
+                added.update(group.sizes())
+            await self._write(rows, added)
 
-    async def delete(self, store: RecordStore, tasks: Sequence[Task]) -> None:
+    async def delete(self, tasks: Sequence[Task]) -> None:
         """Delete tasks ahead of their time. They leave their index rows too, because new tasks may get their ids."""
         rows: Rows = {prefix + task.id: None for task in tasks for prefix in (OPEN, DONE, DEAD)}
         sizes, added = {task.id: _Group.of("", 0, [task]).size_bytes for task in tasks}, Counter[str]()
         places = {(_INDEX_OF.get(task.state), task.is_surplus, task.finished_unix_ms) for task in tasks}
-        for index, is_surplus, time_ms in places if store in self._totals else ():
+        for index, is_surplus, time_ms in places:
             if index is None:
                 continue
-            async for key, value in scan_rows(store, f"{AGE}{SURPLUS * is_surplus}{index}{time_ms:015d}/"):
+            async for key, value in scan_rows(self._store, f"{AGE}{SURPLUS * is_surplus}{index}{time_ms:015d}/"):
                 old = _Group.parse(index, key, value)
                 rows |= dict.fromkeys(old.rows())
                 added.subtract(old.sizes())
@@ -175,7 +168,7 @@ class Records:
                     new = old._replace(ids=ids, size_bytes=old.size_bytes - sum(sizes.get(each, 0) for each in old.ids))
                     rows |= new.rows()
                     added.update(new.sizes())
-        await self._write(store, rows, added)
+        await self._write(rows, added)
 
     def _charge_user(self, task: Task) -> bool:
         """Count a finished task, and return whether it is surplus."""
@@ -188,23 +181,16 @@ class Records:
             recent.update({user: used_bytes // 2 for user, used_bytes in recent.items()})
         return before_bytes > USER_SHARE * self._bytes_max
 
-    async def _write(self, store: RecordStore, rows: Rows, added: Mapping[str, int]) -> None:
+    async def _write(self, rows: Rows, added: Mapping[str, int]) -> None:
         for name, added_bytes in added.items():
             if added_bytes:
-                self._totals[store][name] += added_bytes
-                rows[name] = b"%d" % total if (total := self._totals[store][name]) else None
-        await store.commit(rows)
-
-    def _store(self, priority: Priority) -> RecordStore:
-        return self._by_queue[CLASSES[priority].queue]
-
-    def _owns(self, store: RecordStore, priority: Priority) -> bool:
-        """Return False for rows that a queue left behind when it was switched to another backend."""
-        return self._by_queue.get(CLASSES[priority].queue) is store
+                self._totals[name] += added_bytes
+                rows[name] = b"%d" % total if (total := self._totals[name]) else None
+        await self._store.commit(rows)
 
     async def read(self, keys: Sequence[str]) -> dict[str, Task]:
         """Return the tasks that exist under the given row keys, by id."""
-        values = [value for store in self.stores if keys for value in await store.read(keys) if value]
+        values = filter(None, await self._store.read(keys) if keys else ())
         return {task.id: task for task in map(Task.FromString, values)}
 
     async def find(self, task_ids: Iterable[str]) -> dict[str, Task]:
@@ -213,44 +199,35 @@ class Records:
 
     async def unfinished(self) -> AsyncIterator[Task]:
         """Yield all unfinished tasks in no particular order."""
-        for store in self.stores:
-            async for _, value in scan_rows(store, OPEN):
-                if self._owns(store, (task := Task.FromString(value)).priority):
-                    yield task
+        async for _, value in scan_rows(self._store, OPEN):
+            yield Task.FromString(value)
 
     async def dead_letters(self) -> dict[str, DeadLetter]:
         """Return the index of dead letters."""
         letters = {}
-        for store in self.stores:
-            async for key, value in scan_rows(store, DEAD):
-                task_id, (finished_ms, priority, *held) = key.removeprefix(DEAD), value.decode().split(" ", 3)
-                if not self._owns(store, Priority(int(priority))):
-                    continue
-                if held:
-                    holding = Holding(sys.intern(held[1]), int(held[0]))
-                else:  # An earlier release wrote the row.
-                    holding = Holding.of(Task.FromString((await store.read([DONE + task_id]))[0] or b""))
-                letters[task_id] = DeadLetter(int(finished_ms), Priority(int(priority)), holding)
+        async for key, value in scan_rows(self._store, DEAD):
+            task_id, (finished_ms, priority, size_bytes, user) = key.removeprefix(DEAD), value.decode().split(" ", 3)
+            holding = Holding(sys.intern(user), int(size_bytes))
+            letters[task_id] = DeadLetter(int(finished_ms), Priority(int(priority)), holding)
         return letters
 
     async def newest_ids(self, index: str, limit: int, since_ms: int = 0, until_ms: int = 0) -> list[str]:
         """Return up to `limit` ids from an index of tasks that finished in a period, most recently finished first."""
         first, last = (f"{index}{max(0, 10**14 - at_ms):015d}" for at_ms in (until_ms or 10**14, since_ms - 1))
         found: list[tuple[str, str]] = []
-        for store in self.stores:
-            enough, after = len(found) + limit, first
-            while len(found) < enough and after < last and (page := await store.scan(index, after, PAGE_ROWS)):
-                found += [(key, each) for key, value in page if key < last for each in reversed(value.decode().split())]
-                after = page[-1][0]
-                await asyncio.sleep(0)
+        after = first
+        while len(found) < limit and after < last and (page := await self._store.scan(index, after, PAGE_ROWS)):
+            found += [(key, each) for key, value in page if key < last for each in reversed(value.decode().split())]
+            after = page[-1][0]
+            await asyncio.sleep(0)
         return [task_id for _, task_id in sorted(found, key=lambda item: item[0])[:limit]]
 
     async def oldest_ids(self, index: str, limit: int, since_ms: int) -> list[str]:
         """Return up to `limit` ids from an index of tasks that finished from `since_ms` on, earliest first."""
         found: list[tuple[int, str]] = []
-        for store, prefix in product(self.stores, (AGE + index, AGE + SURPLUS + index)):
+        for prefix in (AGE + index, AGE + SURPLUS + index):
             enough, after = len(found) + limit, f"{prefix}{min(since_ms, 10**14):015d}"
-            while len(found) < enough and (page := await store.scan(prefix, after, PAGE_ROWS)):
+            while len(found) < enough and (page := await self._store.scan(prefix, after, PAGE_ROWS)):
                 found += [
                     (group.time_ms, each) for group in (_Group.parse(index, *row) for row in page) for each in group.ids
                 ]
@@ -265,27 +242,26 @@ class Records:
         """
         bytes_max = self._bytes_max
         excess_bytes = self.history_bytes - TRIMMED_SHARE * bytes_max if self.history_bytes > bytes_max else 0
-        spare_bytes = sum(totals[SURPLUS_BYTES] for totals in self._totals.values()) - SURPLUS_SHARE * bytes_max
+        spare_bytes = self._totals[SURPLUS_BYTES] - SURPLUS_SHARE * bytes_max
         kinds = [SURPLUS, ""]
         if excess_bytes and spare_bytes > 0:
             kinds, excess_bytes = [SURPLUS], min(excess_bytes, spare_bytes)
-        oldest: list[tuple[_Group, RecordStore]] = []
-        for store in self.stores:
-            for kind, index in product(kinds, INDEXES):
-                limit_ms = math.inf if excess_bytes else before_ms - (DAY_S * 1000 if index == FORWARDED_INDEX else 0)
-                if await _oldest(store, kind, index, limit_ms, 1):  # Usually nothing is due.
-                    oldest += [(group, store) for group in await _oldest(store, kind, index, limit_ms, PAGE_ROWS)]
-        chosen: defaultdict[RecordStore, list[_Group]] = defaultdict(list)
+        oldest: list[_Group] = []
+        for kind, index in product(kinds, INDEXES):
+            limit_ms = math.inf if excess_bytes else before_ms - (DAY_S * 1000 if index == FORWARDED_INDEX else 0)
+            if await _oldest(self._store, kind, index, limit_ms, 1):  # Usually nothing is due.
+                oldest += await _oldest(self._store, kind, index, limit_ms, PAGE_ROWS)
+        groups: list[_Group] = []
         is_over_budget, tasks = excess_bytes > 0, 0
         # Beyond one page, an index may have older rows than those that were read from the others.
-        for group, store in sorted(oldest, key=lambda item: item[0].time_ms)[:PAGE_ROWS]:
+        for group in sorted(oldest, key=lambda group: group.time_ms)[:PAGE_ROWS]:
             if tasks >= BATCH_TASKS_MAX or (is_over_budget and excess_bytes <= 0):
                 break
-            chosen[store].append(group)
+            groups.append(group)
             tasks, excess_bytes = tasks + len(group.ids), excess_bytes - group.size_bytes
-        for store, groups in chosen.items():
+        if groups:
             rows: Rows = {key: None for group in groups for key in group.deletions()}
-            await self._write(store, rows, {name: -sum(group.sizes()[name] for group in groups) for name in TOTALS})
+            await self._write(rows, {name: -sum(group.sizes()[name] for group in groups) for name in TOTALS})
         return len(oldest) >= PAGE_ROWS or tasks >= BATCH_TASKS_MAX
 
 

@@ -163,7 +163,6 @@ class Attempt:
             self._journals,
             assignment,
             services.settings.history_bytes_max,
-            may_be_rewound=services.settings.queues.backend(model.CLASSES[assignment.priority].queue) == "redis",
             has_lease=lambda: stream.holds(self),
             on_output=lambda: stream.send(self, AttemptRef(task_id=assignment.task_id, attempt=assignment.attempt)),
             on_failure=lambda error: self._stop_with(_result_of(error)),

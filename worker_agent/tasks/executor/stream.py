@@ -122,7 +122,7 @@ class DispatcherStream:
 
     def send(self, attempt: Attempt, report: Report) -> None:
         """Queue a report for the next frame."""
-        # A revoked attempt can share its number with a newer one, if the broker has lost the task's record.
+        # A revoked attempt can share its number with a newer one, if a recovery has lost the task's record.
         if self._outbox is not None and self.held.get(attempt.key) is attempt:
             self._outbox.append(report)
             self._wake.set()

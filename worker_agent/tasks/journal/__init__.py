@@ -4,7 +4,7 @@ Invariant: a task's state changes are applied if and only if its journal has the
 holds both, and that outcome is never replaced.
 
 1. Every write replaces the journal's head row on condition that its version is unchanged, so that version is the
-   fence. It does not depend on attempt numbers, which a broker or a restore can rewind.
+   fence. It does not depend on attempt numbers, which a restore can rewind.
 2. An attempt opens the journal, which fences all earlier attempts. A first attempt may instead require in its first
    write that no journal exists. An attempt that follows a suspension only replays until its first write, and
    requires in it that the journal is as it has read it.

@@ -53,7 +53,7 @@ STOPPED_BUDGETS = 4
 RECHECK_S = 10.0
 """How often a shard that refuses users is checked."""
 LEASES_KEPT = 6
-"""Until then a journal must fence a first attempt whose write is late, or whose record a broker brings back."""
+"""Until then a journal must fence a first attempt whose write is late."""
 JOURNAL_OVERHEAD_BYTES = 200
 """The keys of a journal's head and index row."""
 OPEN_JOURNALS_PER_PASS = 50
@@ -271,7 +271,7 @@ class Collector:
                 )
 
     async def _reconcile(self, shard: HostedShard, owners: Mapping[str, str]) -> None:
-        """Bring open journals and their records together again after a restore or a broker's data loss.
+        """Bring open journals and their records together again after a restore or a shard's recovery.
 
         `owners` is by task id. It covers many users, so that those who wait for months do not cost a call each.
         """

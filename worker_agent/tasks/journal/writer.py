@@ -64,12 +64,10 @@ class JournalWriter:
         assignment: TaskAssignment,
         bytes_max: int,
         *,
-        may_be_rewound: bool,
         has_lease: Callable[[], bool],
         on_output: Callable[[], None],
         on_failure: Callable[[CoordinatorError], None],
     ) -> None:
-        """Create a writer. `may_be_rewound` means that the queue's backend can forget earlier attempts."""
         self.head = new_head(assignment)
         """As of the last confirmed write."""
         self._journals = journals
@@ -79,7 +77,7 @@ class JournalWriter:
         self._has_lease = has_lease
         self._on_output = on_output
         self._on_failure = on_failure
-        self._is_open = assignment.attempt == 1 and not assignment.is_keyed and not may_be_rewound
+        self._is_open = assignment.attempt == 1 and not assignment.is_keyed
         self._fence = 0
         self.is_fence_due = False
         """Whether it has resumed the journal and not written yet."""

@@ -199,7 +199,7 @@ async def final_record(journals: Journals, queues: Queues, user: str, status: Sc
         head, fence = await journals.head(Address.of(run.task_id, user))
     if head.state:
         return Task(state=head.state, error=head.error, finished_unix_ms=head.finished_unix_ms)
-    # The collector queues an open journal again. Otherwise the record has expired, or a broker has lost it.
+    # The collector queues an open journal again. Otherwise the record has expired, or a restore has lost it.
     return None if fence else Task(finished_unix_ms=run.claimed_unix_ms)
 
 

@@ -25,6 +25,7 @@ from coordinator.common.model.errors import (
     NotLeader,
     NotPrimary,
     Overloaded,
+    QueueFull,
     QuotaExceeded,
     VersionConflict,
 )
@@ -65,6 +66,7 @@ def encode_error(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
             detail.found_version = error.found_version
         case _:
             pass
+    detail.is_user_limit = isinstance(error, QueueFull | QuotaExceeded) and error.is_user_limit
     return detail
 
 

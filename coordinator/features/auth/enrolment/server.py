@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import asdict, replace
+from dataclasses import replace
 from urllib.parse import unquote, urlsplit
 
 from google.protobuf.message import DecodeError
@@ -99,23 +99,20 @@ def worker_config(config: ClusterConfig, node_id: str, terms: WorkerTerms | None
 
 
 def without_shard_secrets(config: ClusterConfig) -> ClusterConfig:
-    """Remove the credentials of the brokers, the bucket and Consul, which reach every task, blob and daemon."""
-    queues = config.tasks.queues
-    # An executor still needs to know which kind of backend a queue has.
-    urls = {name: f"{url.partition('://')[0]}://withheld" for name, url in asdict(queues).items() if "://" in url}
+    """Remove the credentials of the brokers, the bucket and Consul, which reach every user, blob and daemon."""
     discovery = DiscoverySettings() if config.discovery.consul.token else config.discovery
-    tasks, cache = replace(config.tasks, queues=replace(queues, **urls)), config.cache
-    if cache.redis_url and any(_shares_login(cache.redis_url, url) for url in asdict(queues).values()):
-        _log.warning("instances get no cache.redis_url, because its login also opens a queue; give the cache its own")
+    tasks, cache = replace(config.tasks, sources=()), config.cache
+    if cache.redis_url and any(_shares_login(cache.redis_url, each.url) for each in config.tasks.sources):
+        _log.warning("instances get no cache.redis_url, because its login also opens a source; give the cache its own")
         cache = replace(cache, redis_url="")
     return replace(config, tasks=tasks, discovery=discovery, cache=cache, blobs=BlobSettings())
 
 
-def _shares_login(cache_url: str, queue_url: str) -> bool:
-    cache, queue = urlsplit(cache_url), urlsplit(queue_url)
-    if cache.password or queue.password:
-        return unquote(cache.password or "") == unquote(queue.password or "")
-    return (cache.hostname, cache.port or 6379) == (queue.hostname, queue.port or 6379)
+def _shares_login(cache_url: str, source_url: str) -> bool:
+    cache, source = urlsplit(cache_url), urlsplit(source_url)
+    if cache.password or source.password:
+        return unquote(cache.password or "") == unquote(source.password or "")
+    return (cache.hostname, cache.port or 6379) == (source.hostname, source.port or 6379)
 
 
 class _AnonymousReads:

@@ -51,14 +51,6 @@ def _rule(
 
 
 _CAUSES = (
-    _rule(
-        "broker_unavailable",
-        "partitions_offline > 0",
-        "pool",
-        0.5,
-        "A queue's broker is down. Restart it, or check [tasks.queues] in cluster.toml.",
-        pages=True,
-    ),
     # An idle pool may have scaled to zero on purpose, and then needs a moment to ask for an instance.
     _rule(
         "pool_without_instances",
@@ -173,7 +165,7 @@ _BUILT_IN = (
         1,
         "A dispatcher is not running. See `clusterctl pools list`.",
         pages=True,
-        inhibited_by=["shards_unavailable", "broker_unavailable"],
+        inhibited_by=["shards_unavailable"],
     ),
     _rule(
         "high_cpu_usage",

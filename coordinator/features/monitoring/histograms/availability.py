@@ -70,11 +70,10 @@ class OutageDetector:
         """When each primary and dispatcher last reported, or was first expected to."""
 
     def on_heartbeat(self, node_id: str, heartbeat: Heartbeat, now_s: float) -> None:
-        """Note that a worker and its dispatchers are alive, except for those that have lost a broker."""
+        """Note that a worker and its dispatchers are alive."""
         self._heard_at_s["node", node_id] = now_s
         for each in heartbeat.partition_samples:
-            if not each.problem:
-                self._heard_at_s["partition", each.partition] = now_s
+            self._heard_at_s["partition", each.partition] = now_s
 
     def outage_s(self, state: State, pools: Mapping[str, Mapping[str, float]], now_s: float) -> float | None:
         """Return how far back to mark an outage that lasts until now, or None if there is none."""
@@ -82,7 +81,7 @@ class OutageDetector:
         for pool in catalog.POOLS.of(state).values():
             values = pools.get(pool.name, {})
             # Without instances, a dispatcher that has moved may not start for a while unless it gets a request.
-            if values.get("total_instances") != 0 or values.get("partitions_offline"):
+            if values.get("total_instances") != 0:
                 expected += [("partition", name) for name in pool_partitions(pool.name, pool.partitions)]
         self._heard_at_s = {each: self._heard_at_s.get(each, now_s) for each in expected}
         if (silence_s := now_s - min(self._heard_at_s.values(), default=now_s)) > self._silence_s_max:

@@ -218,7 +218,6 @@ def queues_table(queues: Sequence[QueueSummary]) -> str:
         [
             queue.pool,
             queue.name,
-            queue.backend or NOTHING,
             *map(str, (queue.ready, queue.delayed, queue.blocked, queue.running, queue.dead)),
             duration(queue.oldest_ready_s) if queue.ready else NOTHING,
             NOTHING if queue.sla_share is None else percent(queue.sla_share),
@@ -226,7 +225,7 @@ def queues_table(queues: Sequence[QueueSummary]) -> str:
         for queue in queues
     ]
     counts = _numbers("READY", "DELAYED", "BLOCKED", "RUNNING", "DEAD", "OLDEST", "SLA")
-    text = table([*map(Column, ("POOL", "QUEUE", "BACKEND")), *counts], rows) if rows else NO_APPLICATION
+    text = table([*map(Column, ("POOL", "QUEUE")), *counts], rows) if rows else NO_APPLICATION
     return _with_warnings((f"pool {queue.pool}: {queue.problem}" for queue in queues if queue.problem), text)
 
 

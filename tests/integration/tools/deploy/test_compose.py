@@ -172,7 +172,6 @@ def test_the_stack_serves_tasks_through_nginx(network: Network) -> None:
     assert call("chat", message="hi").startswith("Message 1")
     assert call("urgent") == 42
     assert "user 'fleet' authenticated" in (network.directory / "rabbitmq_data" / "rabbit@rabbitmq.log").read_text()
-    stack.running["redis"].run("grep -rq urgent /data")
     stack.wait(
         lambda: stack.running["postgres"].run("grep -rls fleet_cache /var/lib/postgresql", None), "a cache table"
     )

@@ -14,7 +14,6 @@ from coordinator.common.rpc.locator import quickstart_config
 from coordinator.dev.local_cluster import make_config
 from coordinator.dev.quickstart import save_directory
 from tests.support.samples import block, blocks, read_samples
-from tests.support.servers.brokers import ENCODED_PASSWORD, RabbitServer, RedisServer
 from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import scripted_model
 from tests.support.terminal import Terminal, search_path
@@ -61,21 +60,16 @@ def test_the_quickstart(home: Path) -> None:
 
 @pytest.mark.campaign
 @pytest.mark.usefixtures("small_cluster")
-def test_pip_installs_the_package_and_the_brokers(home: Path, redis: RedisServer, rabbitmq: RabbitServer) -> None:
-    """The tutorial's environment gains the extras, and then runs tasks through both brokers."""
+def test_pip_installs_the_package(home: Path) -> None:
+    """The tutorial's environment runs tasks."""
     path = os.pathsep.join((f"{sys.base_prefix}/bin", os.defpath))
     terminal = Terminal.local(home, PATH=path, PYTHONPYCACHEPREFIX="", PIP_COMPILE="0")
     activate = "cd assistant; . .venv/bin/activate\n"
-    profile = block("deploy/brokers.md", "The production profile").replace("PASSWORD", ENCODED_PASSWORD)
-    for name, broker in (("redis", redis), ("rabbitmq", rabbitmq)):
-        profile = profile.replace(f"{name}.internal", f"127.0.0.1:{broker.port}")
     with source_copy(ROOT) as checkout:
         for _ in range(2):
             terminal.run(block("tutorial.md", "1. Install").replace("/path/to/checkout", checkout))
-        with terminal.running(f"{activate}cd {checkout}\n{profile * 2}cd -; clusterctl dev", READY, INSTALL_S):
+        with terminal.running(f"{activate}clusterctl dev", READY, INSTALL_S):
             assert "Message 2" in terminal.run(f"{activate}{CHAT} --priority P0; {CHAT} --priority P2")
-    assert redis.call("DBSIZE")
-    assert "user 'fleet' authenticated" in "".join(each.read_text() for each in rabbitmq.log.parent.glob("logs/*.log"))
 
 
 @pytest.mark.models

@@ -146,9 +146,9 @@ async def test_environment_identifies_the_launch(desk: Desk, monkeypatch: pytest
     """The environment has the launch's identity and the job's own variables, and not the agent's secrets."""
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
     monkeypatch.setenv("CLUSTER__DISCOVERY__CONSUL__TOKEN", "secret")
-    monkeypatch.setenv("CLUSTER__TASKS__QUEUES__HIGH", "secret")
+    monkeypatch.setenv("CLUSTER__TASKS__SOURCES__ORDERS__URL", "secret")
     names = "LAUNCH_JOB LAUNCH_SCHEDULED_AT LAUNCH_ATTEMPT LAUNCH_TOKEN LAUNCH_WORKER MINE CONSUL_HTTP_TOKEN"
-    names += " CLUSTER__DISCOVERY__CONSUL__TOKEN CLUSTER__TASKS__QUEUES__HIGH"
+    names += " CLUSTER__DISCOVERY__CONSUL__TOKEN CLUSTER__TASKS__SOURCES__ORDERS__URL"
     source = f"import os; print([os.environ.get(n) for n in '{names}'.split()])"
     order = script(source, at=1_767_268_800_500, environment={"MINE": "yes"})
     await desk.launcher.launch(order)

@@ -1,4 +1,4 @@
-"""What an operator sees of a skewed worker and of a Redis that loses records."""
+"""What an operator sees of a skewed worker."""
 
 from __future__ import annotations
 
@@ -12,20 +12,18 @@ from coordinator.cli import main
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
-from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
 
 @pytest.mark.full
-def test_a_skewed_worker_and_a_flushed_broker(
+def test_a_skewed_worker(
     tmp_path: Path,
     faketime: Path,
-    redis: RedisServer,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """The only worker starts two hours ahead, and only it knows the broker's URL."""
+    """The only worker starts two hours ahead."""
 
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, shards=1, replicas=1))
@@ -39,7 +37,6 @@ def test_a_skewed_worker_and_a_flushed_broker(
         cluster.start(["m1"])
         with monkeypatch.context() as environment:
             environment.setenv("PYTHONPATH", str(ROOT))
-            environment.setenv("CLUSTER__TASKS__QUEUES__HIGH", redis.url)
             environment.setenv("LD_PRELOAD", str(faketime))
             environment.setenv("FAKETIME", "+2h")
             environment.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
@@ -54,10 +51,3 @@ def test_a_skewed_worker_and_a_flushed_broker(
             assert cli("queues replay --all --expired") == "replayed 1 task"
             assert handle.wait().state == "succeeded"
         wait_until(lambda: "worker w1 is 7200 s ahead" in cli("status"), "the status shows the skew")
-        redis.call("CONFIG", "SET", "appendonly", "no")
-        report = cli("doctor")
-        assert "has appendonly no" in report
-        assert "hunter2" not in report
-        redis.call("FLUSHALL")
-        wait_until(lambda: "lost task records of default.0" in cli("status"), "the status shows the loss")
-        assert cli("events --kind broker").count("lost task records") == 1

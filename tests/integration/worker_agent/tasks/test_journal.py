@@ -19,10 +19,8 @@ from coordinator.client import ClusterClient, Retraction, TaskFailed, TaskNotFou
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.faults.freezing import frozen
-from tests.support.servers.brokers import RedisServer
 from tests.support.waiting import WAIT_S, wait_until
 
 APP = "tests.support.apps.replay:app"
@@ -205,39 +203,16 @@ def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(tmp_path: Path,
         assert [attempt.outcome for attempt in handle.get().attempts] == ["lost"]
 
 
-def on_redis(redis: RedisServer) -> Any:
-    def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, tasks=replace(config.tasks, result_ttl_s=2.0, queues=QueueSettings(high=redis.url)))
-
-    return change
+def short_results(config: ClusterConfig) -> ClusterConfig:
+    return replace(config, tasks=replace(config.tasks, result_ttl_s=2.0))
 
 
 @pytest.mark.full
-def test_journals_outlast_lost_and_expired_records(redis: RedisServer, tmp_path: Path) -> None:
-    """Redis rewinds one task and loses another, and the records of two children expire. Nothing runs twice."""
-    with app_cluster(tmp_path, APP, workers=1, change=on_redis(redis)) as cluster:
+def test_journals_outlast_expired_records(tmp_path: Path) -> None:
+    """The records of two children expire. Nothing runs twice."""
+    with app_cluster(tmp_path, APP, workers=1, change=short_results) as cluster:
         client = cluster.client()
-        rewound, lost, *orders = (Effects(tmp_path / name) for name in ("rewound", "lost", "waited", "unwaited"))
-
-        handle = client.tasks.submit("count", rewound.arguments, user="rewound")
-        rewound.wait_paused()
-        snapshot = {key: redis.call("DUMP", key) for key in redis.call("KEYS", "fleet:*")}
-        rewound.resume()
-        assert handle.result(WAIT_S) == 1
-        handle.cancel()  # Only waits for the record's commit, which must not come between two restored keys.
-        for key, value in snapshot.items():
-            redis.call("RESTORE", key, 0, value, "REPLACE")
-        assert wait_until(lambda: handle.result(WAIT_S), "the task has finished again") == 1
-        assert (stored(client, "rewound"), rewound.read()) == ({"count": 1}, ["first", "paused", "second"])
-
-        handle = client.tasks.submit("count", lost.arguments, user="lost")
-        lost.wait_paused()
-        redis.call("FLUSHALL")
-        lost.wait_paused(2)
-        lost.resume()
-        assert handle.result(WAIT_S) == 1
-        assert lost.read() == ["first", "paused", "paused", "second"]
-
+        orders = [Effects(tmp_path / name) for name in ("waited", "unwaited")]
         parents = [
             client.tasks.submit("order", each.arguments | {"waits": each is orders[0]}, user="buyer") for each in orders
         ]

@@ -1,4 +1,4 @@
-"""Waits, taken messages, large values, pipelines and erasure together, on every backend and across a split."""
+"""Waits, taken messages, large values, pipelines and erasure together, across a split."""
 
 import shutil
 from dataclasses import replace
@@ -10,25 +10,18 @@ from coordinator.api import records
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.cli.main import run
 from coordinator.client import InvalidRequest
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
-from coordinator.features.tasks.settings import QueueSettings
 from tests.integration.coordinator.features.scaling.test_autoscaling import FAST, start_pool
 from tests.support.app_cluster import app_cluster
-from tests.support.servers.brokers import RabbitServer, RedisServer
 from tests.support.waiting import WAIT_S, wait_until
 
 SECRET, LARGE = "needle", "x" * (1 << 20)
 
 
 @pytest.mark.campaign
-def test_an_erasure_beside_waiting_turns(tmp_path: Path, redis: RedisServer, rabbitmq: RabbitServer) -> None:
+def test_an_erasure_beside_waiting_turns(tmp_path: Path) -> None:
     """No live row on any primary has the erased user's text, and the other users' turns continue."""
-
-    def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, tasks=replace(config.tasks, queues=QueueSettings(critical=redis.url, high=rabbitmq.url)))
-
-    with app_cluster(tmp_path / "cluster", "tests.support.apps.erasure:app", change=change) as cluster:
+    with app_cluster(tmp_path / "cluster", "tests.support.apps.erasure:app") as cluster:
         client = cluster.client(timeout_s=WAIT_S)
         turns = {
             user: [client.tasks.submit("converse", {"text": text}, user=user, priority=priority) for _ in range(2)]

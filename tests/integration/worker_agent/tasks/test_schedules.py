@@ -30,7 +30,6 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import with_cross_user_instances
-from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
@@ -266,19 +265,3 @@ def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
         wait_until(lambda: count(cluster.client(), "ann") and count(cluster.client(), "ann", "reminder"), "both run")
         assert wait_for_run(cluster.client(), "ann", "once", "succeeded").state == "finished"
         assert count(cluster.client(), "ann") == count(cluster.client(), "ann", "reminder") == 1
-
-
-@pytest.mark.campaign
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
-def test_schedules_and_reminders_run_on_a_broker(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Only their tasks are in the broker."""
-    queues = QueueSettings(high=request.getfixturevalue(broker).url)
-
-    def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, tasks=replace(config.tasks, queues=queues))
-
-    with app_cluster(tmp_path, APP, workers=1, change=change) as cluster:
-        client = cluster.client()
-        run(client, "plan", "ann", names=["beat"], options={"every_s": 1})
-        assert client.tasks.handle(run(client, "remind", "ann", delay_s=0.5)).result(WAIT_S) == 1
-        wait_until(lambda: count(client, "ann") >= 2, "it has run twice")

@@ -1,4 +1,4 @@
-"""Tasks on real processes while instances, the dispatcher and the broker fail and the dispatcher's shard changes."""
+"""Tasks on real processes while instances and the dispatcher fail and the dispatcher's shard changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.router import task_result
-from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -25,18 +25,15 @@ USERS = [f"user{number}" for number in range(12)]
 ROUND = 6
 
 
-@pytest.mark.parametrize("backend", ["embedded", "redis", "rabbitmq"])
-async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+async def test_every_task_finishes_once(tmp_path: Path) -> None:
     """Each pipeline item has one outcome, histories are complete and ordered, and no completed step runs again."""
-    broker = None if backend == "embedded" else request.getfixturevalue(backend)
     (steps := tmp_path / "steps").mkdir()
 
     def configure(config: ClusterConfig) -> ClusterConfig:
-        queues = QueueSettings(high=broker.url if broker else "embedded")
         return replace(
             config,
             placement=replace(config.placement, shards=3, replicas=2),
-            tasks=TaskSettings(lease_s=4, backoff_s=0.1, queues=queues, pools=(PoolSettings("sum", partitions=2),)),
+            tasks=TaskSettings(lease_s=4, backoff_s=0.1, pools=(PoolSettings("sum", partitions=2),)),
             workers=tuple(replace(each, app="tests.support.apps.failover:app") for each in config.workers),
         )
 
@@ -58,16 +55,11 @@ async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: p
             admin.nodes.drain(before := host())
             wait_until(lambda: host() != before, "the dispatcher's shard moves")
 
-        def restart_broker() -> None:
-            if broker:
-                broker.kill()
-                broker.start()
-
         async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as client:
             router = client.task_router
             while len((await router.catalog.refresh()).instances) < 4:
                 cluster.raise_if_dead()
-            faults = (split, move, lambda: cluster.kill(host()), restart_broker)
+            faults = (split, move, lambda: cluster.kill(host()))
             for index, fault in enumerate(faults):
                 items = [(user, index * ROUND + offset) for offset in range(ROUND) for user in USERS]
                 submissions = [

@@ -1,4 +1,4 @@
-"""One user as a whole. The handlers are on a stateless instance, and Redis holds one queue and a cache tier."""
+"""One user as a whole. The handlers are on a stateless instance, and Redis holds a cache tier."""
 
 import gzip
 import json
@@ -17,7 +17,7 @@ from coordinator.client import ClusterClient, CoordinatorError, CorruptData, Era
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.tasks.settings import PoolSettings, QueueSettings
+from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
 from tests.support.servers.brokers import RedisServer, running
@@ -45,7 +45,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Ite
             workers=(replace(first, stateless=True), *(replace(each, app="") for each in others)),
             tasks=replace(
                 config.tasks,
-                queues=QueueSettings(normal=redis.url),
                 pools=(PoolSettings(name="default", cross_user_instances=True),),
             ),
             cache=replace(config.cache, redis_url=redis.url),
@@ -162,7 +161,7 @@ def test_an_erasure_names_what_it_missed_and_can_be_repeated(
     client.tasks.submit("remember", SECRET, user="dee", priority="P4").result(WAIT_S)
     cluster.kill(instance := cluster.worker_ids[0])
     redis.kill()
-    with pytest.raises(ErasureIncomplete, match=f"cache of worker {instance}.*queues of default.0"):
+    with pytest.raises(ErasureIncomplete, match=f"cache of worker {instance}.*cache tier redis"):
         client.users.erase("dee")
     redis.start()
     cluster.start([instance])

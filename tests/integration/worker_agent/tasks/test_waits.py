@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
-from pathlib import Path
 
 import psutil
 import pytest
@@ -13,10 +11,8 @@ import pytest
 from coordinator.api.records import Task
 from coordinator.cli.main import run
 from coordinator.client import TaskFailed, TaskFinished, TaskNotFound
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.settings import QueueSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -102,18 +98,3 @@ def test_suspended_tasks_survive_a_failover(cluster: LocalCluster) -> None:
     client.tasks.handle(child_id).signal("open")
     assert [each.result(WAIT_S) for each in waiters] == [[number, 1, None] for number in range(8)]
     assert parent.result(WAIT_S) == [None, True]
-
-
-@pytest.mark.campaign
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
-def test_a_suspended_task_wakes_through_a_broker(request: pytest.FixtureRequest, tmp_path: Path, broker: str) -> None:
-    def change(config: ClusterConfig) -> ClusterConfig:
-        queues = QueueSettings(high=request.getfixturevalue(broker).url)
-        return replace(config, tasks=replace(config.tasks, queues=queues))
-
-    with app_cluster(tmp_path / "cluster", APP, workers=1, change=change) as cluster:
-        approve, stop = (cluster.client().tasks.submit(name, user="ann") for name in ("approve", "stop"))
-        stop.result(WAIT_S)
-        wait_until(lambda: is_suspended(approve.get()), "the task is suspended")
-        approve.signal("approval")
-        assert approve.result(WAIT_S) == [True, 1, True]

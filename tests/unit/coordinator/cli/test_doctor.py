@@ -82,7 +82,7 @@ def test_a_missing_raft_connection_names_the_port(survey: Survey) -> None:
     assert "from m3 to m2 at m2:3" in problem(survey)
 
 
-def test_a_broker_outage_is_reported_once(survey: Survey) -> None:
+def test_a_dispatcher_outage_is_reported_once(survey: Survey) -> None:
     """Every pool sees the same outage."""
-    survey.queues = [QueueSummary(pool, "high", "redis", 0, 0, 0, 0, 0, 0, None, "Redis is down") for pool in "ab"]
-    assert problem(survey).startswith("brokers failed: Redis is down")
+    survey.queues = [QueueSummary(pool, "high", 0, 0, 0, 0, 0, 0, None, "it is down") for pool in "ab"]
+    assert problem(survey).startswith("queues failed: it is down")

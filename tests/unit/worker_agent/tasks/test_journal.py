@@ -92,7 +92,6 @@ class Shard:
             self.journals,
             TaskAssignment(task_id=task_id, user=user, **{"attempt": 1, **fields}),
             SETTINGS.history_bytes_max,
-            may_be_rewound=False,
             has_lease=lambda: True,
             on_output=lambda: None,
             on_failure=lambda _: None,

@@ -51,7 +51,7 @@ def recount(task: Task, head: JournalHead) -> int:
     last, first = task.attempts[-1], head.committed_attempt
     if first and head.attempt > last.number:  # A newer dispatcher has already let the task continue.
         return 0
-    if not 0 < first <= last.number:  # A broker can rewind the numbers.
+    if not 0 < first <= last.number:  # A restore can rewind the numbers.
         return task.failures
     excused = {each.number for each in task.attempts if each.number >= first and not _is_failure(each)}
     if head.is_at_commit_point and any(each.number == first and each.outcome in _CRASHES for each in task.attempts):

@@ -87,7 +87,7 @@ class Holdings:
 
     def _check(self, user: str, shares: int) -> None:
         if self.used_bytes[user] >= shares * self._share(user):
-            raise QueueFull(self._refusal(user))
+            raise QueueFull(self._refusal(user), is_user_limit=True)
 
     def _refusal(self, user: str) -> str:
         whose = f"of user {user!r}" if user else "without a user"

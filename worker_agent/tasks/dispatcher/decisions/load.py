@@ -17,7 +17,6 @@ from worker_agent.tasks.dispatcher.decisions.table import Turn
 ARRIVAL_WINDOW_S = 10.0
 _PHASE_METRICS = {
     Phase.SERIAL: "tasks_blocked",
-    Phase.PUBLISHED: "queue_depth",
     Phase.READY: "queue_depth",
     Phase.RUNNING: "busy_slots",
     Phase.FORWARDING: "tasks_blocked",

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice
@@ -28,11 +28,12 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import (
-    BackendUnavailable,
     CoordinatorError,
     InvalidRequest,
     QueueFull,
     QuotaExceeded,
+    RefusalReason,
+    Refused,
     TaskNotFound,
     WouldMissDeadline,
 )
@@ -56,8 +57,6 @@ READ_AHEAD = 32
 CLAIMS_PER_TURN = 500
 FORWARDS_MAX = 100
 """Unconfirmed handoffs at which a pipeline stage stops claiming."""
-DELIVERY_WAIT_MS = 500
-"""How long slots are kept for an urgent task that is passing through the broker."""
 BACKGROUND_BURST_S = 0.1
 ROOM_FACTOR = 9
 """A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
@@ -81,8 +80,6 @@ class Instance:
     task_names: frozenset[str] = frozenset()
     status: dispatch_pb2.InstanceStatus = field(default_factory=dispatch_pb2.InstanceStatus)
     running: dict[str, Entry] = field(default_factory=dict)
-    unknown: set[str] = field(default_factory=set)
-    """Tasks that it runs and whose records may be in an offline store."""
     waits: dict[tuple[str, int], task_pb2.TaskWaits] = field(default_factory=dict)
     """The results that its attempts await, by task id and attempt."""
     heard_at_s: float = math.inf
@@ -99,7 +96,7 @@ class Instance:
     def has_free_slot(self) -> bool:
         """Whether it can take another task."""
         is_open = self.is_connected and not self.status.is_draining
-        return is_open and len(self.running) + len(self.unknown) < self.status.slots
+        return is_open and len(self.running) < self.status.slots
 
 
 def _free_slots(instances: Iterable[Instance]) -> int:
@@ -116,21 +113,17 @@ class DispatchMachine:
         rng: random.Random,
         *,
         partitions: int = 1,
-        brokered_queues: Collection[str] = (),
-        offline_queues: Mapping[str, str] | None = None,
         user_weight: Callable[[str], float] = lambda _: 1,
         primary_of: Callable[[str], str] = lambda _: "",
     ) -> None:
-        """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason.
+        """Create an empty machine.
 
         `primary_of` returns the id of the worker that probably serves a user's shard, or "".
         """
         self.pool = settings.pool(pool)
-        self.table = TaskTable(brokered_queues, bool(offline_queues), settings.user_bytes_max)
+        self.table = TaskTable(settings.user_bytes_max)
         self.generations = Generations()
         self.instances: dict[str, Instance] = {}
-        self.problems = dict(offline_queues or {})
-        """Why a queue refuses submissions, by queue."""
         self.wake_at_s = math.inf
         """When the next turn is due if no event arrives."""
         self._settings = settings
@@ -155,8 +148,6 @@ class DispatchMachine:
 
     def recover(self, task: Task) -> None:
         """Add a stored unfinished task. See `TaskTable.recover`."""
-        if task.id in self.table.entries:  # Submitted to a second store while the first was offline.
-            return
         entry = self.table.recover(task)
         if task.state == lifecycle.RUNNING:
             entry.has_output = True  # The record does not tell, and a later output would look like a late first one.
@@ -178,10 +169,13 @@ class DispatchMachine:
 
     # Requests
 
-    def submit(self, task: Task, interrupts: bool = False, *, is_promised: bool = False) -> bool:
-        """Queue a task, or return False if it already exists. Raises QueueFull, QuotaExceeded or BackendUnavailable.
+    def submit(
+        self, task: Task, interrupts: bool = False, *, is_promised: bool = False, is_in_order: bool = True
+    ) -> bool:
+        """Queue a task, or return False if it already exists. Raises QueueFull or QuotaExceeded.
 
         A task that `is_promised` was accepted earlier, so it needs a final state even if it will miss its deadline.
+        Unless it `is_in_order`, a new task for which there is room raises Refused.
         """
         self.generations.assign(task)
         table, entry = self.table, Entry(task)
@@ -191,10 +185,10 @@ class DispatchMachine:
             raise QueueFull(f"an earlier task {entry.id} is being erased; try again in a few seconds")
         if old or entry.id in table.entries:
             return False
-        if entry.queue in self.problems:
-            raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
         table.holdings.check_task(task)
         self._check_room(entry)
+        if not is_in_order:
+            raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
         if task.has_deadline and (parent := table.entries.get(task.caller_id)) and parent.phase is Phase.RUNNING:
             entry.continues = deadlines.continue_run(parent)
         if task.has_deadline and not (is_promised or interrupts or task.pipeline.stage or entry.due_ms > self._now_ms):
@@ -257,7 +251,8 @@ class DispatchMachine:
                 else:
                     advice = "try again later or add instances"
                     problem = f"queue {name} of pool {self.pool.name} is full{whom} ({size} tasks); {advice}"
-                raise QueueFull(problem)
+                # A queue that many users have filled also refuses those who have little in it.
+                raise QueueFull(problem, is_user_limit=2 * table.user_sizes[name, entry.user] > limit > size)
 
     def _check_line(self, entry: Entry, buffer: int, waiting: int) -> int:
         """Keep the items of one user that more slots would not drain to half of a later stage's buffer.
@@ -360,10 +355,8 @@ class DispatchMachine:
             entry.record = lifecycle.erased(task, self._now_ms)
             self.table.update(entry, self._now_ms)
 
-    def not_found(self, task_id: str) -> CoordinatorError:
-        """Return the error for a task that has no readable record."""
-        if self.table.is_partial:
-            return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
+    def not_found(self, task_id: str) -> TaskNotFound:
+        """Return the error for a task that has no record."""
         ttl_s = self._settings.result_ttl_s
         return TaskNotFound(
             f"task {task_id} not found; it may have been dropped or its user erased, and results expire after "
@@ -445,7 +438,6 @@ class DispatchMachine:
                     self._note_output(entry)
                 self._end_attempt(instance, entry, result)
                 turn.frames[instance_id].result_acks.add(task_id=entry.id, attempt=result.attempt)
-            instance.unknown.discard(result.task_id)
         if frame.pool_pause_s > 0:
             self._pause_pool(frame.pool_pause_s)
 
@@ -483,7 +475,6 @@ class DispatchMachine:
         if instance.incarnation != hello.incarnation:
             instance.address = ""
         instance.incarnation, instance.task_names = hello.incarnation, frozenset(hello.task_names)
-        instance.unknown.clear()
         self.table.turn.frames[instance.id].lease_s = self._settings.lease_s
         held = {ref.task_id for ref in hello.held if self._check_attempt(instance, ref)}
         for entry in list(instance.running.values()):
@@ -505,10 +496,7 @@ class DispatchMachine:
         entry = instance.running.get(report.task_id)
         if entry is not None and entry.task.attempts[-1].number == report.attempt:
             return entry
-        if self.table.is_partial and report.task_id not in self.table.entries:
-            instance.unknown.add(report.task_id)  # The executor reports it again once the store is back.
-        else:
-            self.table.turn.frames[instance.id].revoked.add(task_id=report.task_id, attempt=report.attempt)
+        self.table.turn.frames[instance.id].revoked.add(task_id=report.task_id, attempt=report.attempt)
         return None
 
     def _send_cancel(self, task: Task) -> None:
@@ -619,8 +607,7 @@ class DispatchMachine:
         self.table.update(entry, self._now_ms)
 
     def _end_waiting(self, entry: Entry, state: task_pb2.TaskState.ValueType, error: str) -> None:
-        # Redis can rewind the record of a task that has run to one without attempts.
-        if entry.task.attempts or entry.task.is_keyed or self._settings.queues.backend(entry.queue) == "redis":
+        if entry.task.attempts or entry.task.is_keyed:
             lifecycle.begin_sealing(entry.task, state, error)
             self.table.update(entry, self._now_ms)
         else:
@@ -717,7 +704,7 @@ class DispatchMachine:
             entry = lane.head
             if self.table.park(entry):
                 self._claims += 1
-            elif self._hold_reason(entry, self._now_s) or self._yields_to_delivery(lane):
+            elif self._hold_reason(entry, self._now_s):
                 skipped.add(lane)
             elif entry.record is None:
                 return [each for each in lane.upcoming(READ_AHEAD) if each.record is None]
@@ -743,16 +730,6 @@ class DispatchMachine:
             else:
                 self._wake(self._now_s + RECHECK_S)
         return []
-
-    def _yields_to_delivery(self, lane: Lane) -> bool:
-        """Return whether a more urgent task is about to arrive from the broker."""
-        return any(
-            priority < lane.rank()[0]
-            and self.table.class_counts[priority, Phase.PUBLISHED]
-            and not self.table.class_counts[priority, Phase.READY]
-            and 0 <= self._now_ms - published_ms < DELIVERY_WAIT_MS
-            for priority, published_ms in self.table.published_at_ms.items()
-        )
 
     def _back_pressure(self, stage: str) -> str:
         if refusals := self._refusals.get(stage):
@@ -899,12 +876,8 @@ class DispatchMachine:
                     return f"throttled by a provider; {due}"
                 was_throttled = attempts and attempts[-1].error.startswith("Throttled:")
                 return f"throttled by a quota or a provider; {due}" if was_throttled else due
-            case Phase.SERIAL if self.table.is_partial:
-                return "an unavailable queue may hold an earlier task of the same user"
             case Phase.SERIAL:
                 return f"task {self.table.line_head(entry).id} of the same user must finish first"
-            case Phase.PUBLISHED if entry.queue in self.problems:
-                return f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}"
             case _:
                 return self._hold_reason(entry, now_s) or self._capacity_reason(entry, now_s)
 
@@ -920,7 +893,7 @@ class DispatchMachine:
             return f"no instance in pool {self.pool.name} offers {entry.name}; {advice}"
         if all(reasons.values()):
             return "no instance can take it: " + "; ".join(f"{name}: {why}" for name, why in list(reasons.items())[:5])
-        queued = sum(self._count(each, Phase.READY, Phase.PUBLISHED) for each in CLASSES if each <= entry.priority)
+        queued = sum(self._count(each, Phase.READY) for each in CLASSES if each <= entry.priority)
         return f"no free slot in pool {self.pool.name}; other tasks queued at this priority or higher: {queued - 1}"
 
     def _count(self, priority: Priority, *phases: Phase) -> int:
@@ -931,7 +904,7 @@ class DispatchMachine:
         stats = task_pb2.PartitionStats(pool=self.pool.name, balancer=self.pool.balancer, classes=self._totals.values())
         dead = Counter(letter.priority for letter in self.table.dead.values())
         for row in stats.classes:
-            row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
+            row.ready = self._count(row.priority, Phase.READY)
             row.delayed = self._count(row.priority, Phase.DELAYED, Phase.SUSPENDED)
             row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING, Phase.SEALING)
             row.blocked += self._count(row.priority, Phase.TAKEN)

@@ -30,13 +30,11 @@ AGEING_CLAIMS = 9
 
 
 class Phase(enum.IntEnum):
-    """Where an unfinished task is. The first six refine the WAITING state."""
+    """Where an unfinished task is. The first five refine the WAITING state."""
 
     DELAYED = enum.auto()
     SERIAL = enum.auto()
     """Behind another task of its user."""
-    PUBLISHED = enum.auto()
-    """Runnable, but not yet delivered by the broker."""
     THROTTLED = enum.auto()
     """Parked behind its flow's gate; see throttles.py."""
     READY = enum.auto()
@@ -49,7 +47,7 @@ class Phase(enum.IntEnum):
     """Part of another task's turn; see messages.py."""
 
 
-WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)
+WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED, Phase.READY)
 """The phases in which a task is queued."""
 HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED)
 """Those of them in which a free slot would not start it."""

@@ -17,7 +17,6 @@ from worker_agent.tasks.dispatcher.decisions.table import Turn
 
 FAILURES_MIN = 5
 """More than the attempts of one task, so that a single bad input is not a failing handler."""
-_HELD_BY_POOL_GATE = (Phase.READY, Phase.PUBLISHED)
 _EXCEPTION = re.compile(r"(\w{1,60})(?::|$)")
 _OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_TIMED_OUT: "times out",
@@ -83,7 +82,7 @@ def _report_throttles(pool: Sample, machine: DispatchMachine, now_ms: int) -> No
     if machine.is_throttled(now_ms):
         attempts = (entry for instance in machine.instances.values() for entry in instance.running.values())
         running = sum(entry in throttled.by_provider for entry in attempts)
-        queued = sum(count for (_, phase), count in table.class_counts.items() if phase in _HELD_BY_POOL_GATE)
+        queued = sum(count for (_, phase), count in table.class_counts.items() if phase is Phase.READY)
         # The two overlap, and counting their union would visit every task.
         waiting = max(waiting - running, queued)
     stalled_ms = throttled.stalled_ms(now_ms)

@@ -1,6 +1,6 @@
 """The tasks of one partition: which exist, and which of them are ready to run. Pure.
 
-    submitted -> DELAYED -> SERIAL -> PUBLISHED -> THROTTLED -> READY -> RUNNING -> SEALING -> FORWARDING -> finished
+    submitted -> DELAYED -> SERIAL -> THROTTLED -> READY -> RUNNING -> SEALING -> FORWARDING -> finished
 
 A task skips the phases that do not apply to it. A serial task joins its user's line when it is first due, and stays at
 the head through its retries. A task that is SUSPENDED at a commit point leaves its line, and joins it again when it
@@ -12,7 +12,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice
@@ -32,7 +32,6 @@ CACHED_RECORD_BYTES_MAX = 8 << 10
 """A waiting task keeps its record in memory only within both limits: 16 MiB in all."""
 TIMERS_PER_TURN = 200
 _UNCOUNTED = (None, Phase.SUSPENDED)
-_RUNNABLE = (Phase.PUBLISHED, Phase.READY)
 
 
 class DeadLetter(NamedTuple):
@@ -63,9 +62,6 @@ class Turn:
     seals: list[Task] = field(default_factory=list)
     checks: dict[str, Task] = field(default_factory=dict)
     """Taken messages whose journals must be read, by id."""
-    publishes: list[Entry] = field(default_factory=list)
-    acks: list[tuple[str, str]] = field(default_factory=list)
-    """The queue and task id of broker messages."""
     emitted: set[str] = field(default_factory=set)
     """Tasks with new output."""
     observations: list[tuple[str, Entry, float]] = field(default_factory=list)
@@ -82,9 +78,7 @@ class Turn:
 class TaskTable:
     """Keeps the indexes consistent with the task records, and collects the changes in `turn`."""
 
-    def __init__(self, brokered_queues: Collection[str], is_partial: bool, user_bytes_max: int) -> None:
-        self.is_partial = is_partial
-        """A record store is offline, so tasks may exist that the table does not know."""
+    def __init__(self, user_bytes_max: int) -> None:
         self.entries: dict[str, Entry] = {}
         self.dead: dict[str, DeadLetter] = {}
         self.holdings = Holdings(user_bytes_max)
@@ -104,10 +98,7 @@ class TaskTable:
         """The last report of each running attempt that has waited."""
         self.parents: dict[str, TaskWaits] = {}
         """The suspended tasks that await children."""
-        self.published_at_ms: dict[Priority, int] = {}
         self.turn = Turn()
-        self._brokered_queues = brokered_queues
-        self._unacked: set[Entry] = set()
         self._lines: dict[tuple[str, str], OrderedDict[Entry, None]] = {}
         """Serial tasks by user and stage. With a shared line, back pressure between stages could deadlock."""
         self._held_until_ms: dict[tuple[str, str], int] = {}
@@ -181,7 +172,6 @@ class TaskTable:
         return letter
 
     def _number(self, entry: Entry, now_ms: int) -> None:
-        # The clock keeps the order across a store that is offline, whose sequences are unknown.
         self._sequence = entry.sequence = entry.task.sequence = max(self._sequence + 1, now_ms * 1000)
 
     def update(self, entry: Entry, now_ms: int) -> None:
@@ -258,18 +248,6 @@ class TaskTable:
         else:
             return False
         return True
-
-    def deliver(self, queue: str, task_ids: Iterable[str]) -> None:
-        """Make tasks ready that the broker has delivered."""
-        for task_id in task_ids:
-            entry = self.entries.get(task_id)
-            if entry is not None and entry.phase is Phase.PUBLISHED and entry.queue == queue:
-                self._set_phase(entry, Phase.READY)
-                self._unacked.add(entry)
-                if self.park(entry):  # This acks the message.
-                    continue
-            if entry not in self._unacked:
-                self.turn.acks.append((queue, task_id))
 
     def park(self, entry: Entry) -> bool:
         """Take a ready task out of its queue if its flow is throttled. Return whether it is."""
@@ -371,14 +349,10 @@ class TaskTable:
             self.hold_line(entry, now_ms)
         if entry.is_serial:
             self._join_line(entry)
-        if entry.is_serial and (self.is_partial or self.line_head(entry) is not entry):
+        if entry.is_serial and self.line_head(entry) is not entry:
             self._set_phase(entry, Phase.SERIAL)
             if (head := self.line_head(entry)) in self.pauses:
                 self.turn.notice(head.task).must_yield = True
-        elif entry.queue in self._brokered_queues:
-            self._set_phase(entry, Phase.PUBLISHED)
-            self.published_at_ms[entry.priority] = now_ms
-            self.turn.publishes.append(entry)
         elif not self.park(entry):
             self._set_phase(entry, Phase.READY)
 
@@ -409,8 +383,6 @@ class TaskTable:
     def _set_phase(self, entry: Entry, phase: Phase | None) -> None:
         if entry.phase is Phase.READY:
             self.ready.remove(entry)
-            if entry in self._unacked:
-                self._ack(entry)
         self.class_counts[entry.priority, entry.phase] -= 1
         self.class_counts[entry.priority, phase] += 1
         if entry.stage:
@@ -421,7 +393,7 @@ class TaskTable:
             held[entry.user] += (phase in HELD_PHASES) - (entry.phase in HELD_PHASES)
             if not held[entry.user]:
                 del held[entry.user]
-        elif runnable := (phase in _RUNNABLE) - (entry.phase in _RUNNABLE):
+        elif runnable := (phase is Phase.READY) - (entry.phase is Phase.READY):
             self.forecast.count(entry, runnable)
         change = (phase not in _UNCOUNTED) - (entry.phase not in _UNCOUNTED)
         self.queue_sizes[entry.queue] += change
@@ -441,7 +413,3 @@ class TaskTable:
             self.user_sizes[name, user] += change
             if not self.user_sizes[name, user]:
                 del self.user_sizes[name, user]
-
-    def _ack(self, entry: Entry) -> None:
-        self._unacked.remove(entry)
-        self.turn.acks.append((entry.queue, entry.id))

@@ -81,11 +81,13 @@ class Caller(NamedTuple):
             or submission.schedule
             or submission.is_committed
             or submission.is_redirected
+            or submission.is_counted
             or submission.HasField("pipeline")
             or not submission.parent_id == submission.caller_id == self.task_id
         ):
             raise Forbidden(
-                "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_committed and is_redirected"
+                "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_counted, "
+                "is_committed and is_redirected"
             )
 
     def restrict(self, submission: TaskSubmission, partition: str, catalog: Catalog, settings: TaskSettings) -> None:

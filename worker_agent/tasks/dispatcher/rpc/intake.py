@@ -15,7 +15,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.decisions.admission import admit
 from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.rpc import deliveries, moves
+from worker_agent.tasks.dispatcher.rpc import deliveries, moves, queries
 from worker_agent.tasks.dispatcher.rpc.callers import Callers, audit_refusal
 
 QUOTA_TIMEOUT_S = 2.0
@@ -25,7 +25,7 @@ DELIVERY_TIMEOUT_S = 5.0
 
 
 class Intake:
-    """The way into this worker's dispatchers, for submissions from every source."""
+    """The way into this worker's dispatchers, for all submissions."""
 
     def __init__(
         self, dispatchers: Dispatchers, callers: Callers, quotas: AsyncQuotasClient, settings: TaskSettings
@@ -81,7 +81,7 @@ class Intake:
             gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
             # Children, pipeline stages and restored records continue a submission that has been counted.
             is_new = not task.is_check and (task.is_scheduled or not (task.id or task.parent_id or task.is_redirected))
-            if is_new and policy.is_limited(("submissions",), task.user, gateway):
+            if is_new and not task.is_counted and policy.is_limited(("submissions",), task.user, gateway):
                 gateways[index] = gateway
             if task.credential.is_webhook and task.remember_s > 0 and not task.is_check:
                 events.append(index)
@@ -100,8 +100,12 @@ class Intake:
         outcomes |= {index: outcome for index, outcome in zip(indexes, screened, strict=True) if outcome}
         if indexes := [index for index in gateways if index not in outcomes]:
             refusals = await asyncio.gather(*(self._charge(tasks[index], gateways[index]) for index in indexes))
-            for index, refusal in zip(indexes, refusals, strict=True):
-                if refusal:
+            refused = {index: refusal for index, refusal in zip(indexes, refusals, strict=True) if refusal}
+            # A refusal says that there is no such task, which is untrue for a repetition of one that was accepted.
+            keyed = [tasks[index].id for index in refused if tasks[index].idempotency_key]
+            accepted = await queries.task_states(dispatcher, keyed)
+            for index, refusal in refused.items():
+                if tasks[index].id not in accepted:
                     outcomes[index] = SubmitOutcome(error=encode_error(refusal))
         if router.catalog.current.former_pools:
             moved = {index: tasks[index] for index in remaining() if index in unplaced}
@@ -130,7 +134,8 @@ class Intake:
         except CoordinatorError as error:
             return error
         if not decision.allowed:
-            return QuotaExceeded(f"{decision.reason}; try again later", decision.throttle_delay_ms / 1000)
+            delay_s, is_user_limit = decision.throttle_delay_ms / 1000, decision.scope == "user"
+            return QuotaExceeded(f"{decision.reason}; try again later", delay_s, is_user_limit=is_user_limit)
         return None
 
 

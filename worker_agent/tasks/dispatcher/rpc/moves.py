@@ -111,8 +111,6 @@ async def describe_line(request: GetLineRequest, dispatcher: Dispatcher, router:
     pool, machine = model.split_partition(dispatcher.partition)[0], dispatcher.machine
     await _confirm(lambda catalog: bool(model.former_pools(catalog, request.name)), pool, router)
     await dispatcher.await_earlier_requests([])  # Only the current dispatcher gets through this.
-    if machine.table.is_partial:
-        raise Overloaded(f"a queue of pool {pool} is unavailable")
     for head in (machine.table.entries[each] for each in machine.table.turn_ids(request.user)):
         return GetLineResponse(
             has_task=request.name in machine.table.names_in_line(request.user),

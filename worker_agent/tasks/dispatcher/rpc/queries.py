@@ -75,8 +75,7 @@ async def wait_tasks(
                     _audit_hidden(scopes[task_id], found.pop(task_id).id)
                 for task in found.values():
                     on_progress(task if task.state in model.FINAL_STATES else None)
-                # With a store offline, keep waiting: its return restarts the dispatcher, and the caller asks again.
-                if (missing := pending.intersection(page) - found.keys()) and not table.is_partial:
+                if missing := pending.intersection(page) - found.keys():
                     pending -= missing
                     errors = {task_id: encode_error(dispatcher.machine.not_found(task_id)) for task_id in missing}
                     yield task_pb2.WaitTasksResponse(errors=errors)
@@ -158,7 +157,7 @@ async def read_journal(
 
 
 async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, task_pb2.TaskState.ValueType]:
-    """Return the states of the tasks that exist. Raises BackendUnavailable if one may be in an offline store."""
+    """Return the states of the tasks that exist."""
     dispatcher.check_running()
     entries = dispatcher.machine.table.entries
     # Collectors keep asking about long waits. A stale answer only makes them keep something for another pass.
@@ -169,8 +168,6 @@ async def task_states(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[s
         page = await dispatcher.read(dispatcher.records.find(stored[start : start + PAGE_ROWS]))
         states |= {task.id: task.state for task in page.values()}
         await asyncio.sleep(0)
-    if dispatcher.machine.table.is_partial and (missing := set(task_ids) - states.keys()):
-        raise dispatcher.machine.not_found(min(missing))
     return states
 
 
@@ -274,7 +271,7 @@ async def list_tasks(
             if len(found) > enough:
                 break
             await asyncio.sleep(size_bytes / LIST_BYTES_PER_S if scope.user and size_bytes > LIST_PAGE_BYTES else 0)
-    is_truncated = len(found) > limit or table.is_partial or model.LIST_TASKS_MAX in map(len, sources)
+    is_truncated = len(found) > limit or model.LIST_TASKS_MAX in map(len, sources)
     tasks = heapq.nlargest(limit, found.values(), lambda task: task.sequence)
     return task_pb2.ListTasksResponse(tasks=tasks, is_truncated=is_truncated)
 

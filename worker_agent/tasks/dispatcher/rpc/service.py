@@ -258,15 +258,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: task_pb2.GetPoolStatsRequest, context: Context
     ) -> task_pb2.GetPoolStatsResponse:
         if not request.partition:
-            return task_pb2.GetPoolStatsResponse(
-                partitions=await self._router.stats(request.pool, request.check_brokers)
-            )
+            return task_pb2.GetPoolStatsResponse(partitions=await self._router.stats(request.pool))
         stats = (await self._dispatchers.get(request.partition)).stats()
         stats.dispatcher_id = self._dispatchers.worker_id
-        if request.check_brokers:
-            warnings = await self._dispatchers.check_brokers()
-            for queue in stats.queues:
-                queue.warnings.extend(warnings[queue.name])
         return task_pb2.GetPoolStatsResponse(partitions=[stats])
 
     async def GetTaskWaits(

@@ -109,7 +109,7 @@ def test_a_delayed_task_is_explained_and_cancelled(cli: Cli, client: ClusterClie
         assert task_id in cli(f"tasks result {task_id} --wait-timeout 0.1 {flag}", 4)
     assert "due in" in cli(f"tasks show {task_id}")
     assert task_id in cli("tasks list --state waiting --queue background")
-    assert cli("queues list --pool gpt").splitlines()[-1].split()[:5] == ["gpt", "background", "embedded", "0", "1"]
+    assert cli("queues list --pool gpt").splitlines()[-1].split()[:4] == ["gpt", "background", "0", "1"]
     assert "is cancelled" in cli(f"tasks cancel {task_id}")
     with pytest.raises(errors.TaskCancelled):
         list(client.tasks.handle(task_id).stream())

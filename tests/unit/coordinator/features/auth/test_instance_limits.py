@@ -13,14 +13,14 @@ from coordinator.common.model.errors import Forbidden
 from coordinator.features.auth.enrolment.server import worker_config
 from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.tasks.ownership import require_names
-from coordinator.features.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from coordinator.features.tasks.settings import PoolSettings, SourceSettings, TaskSettings
 from tests.support.fakes.grants import make_grants
 
 
 @pytest.mark.parametrize("password", ["hunter2", "separate"])
-def test_an_instance_gets_no_credential_of_a_queue_or_the_bucket(password: str) -> None:
+def test_an_instance_gets_no_credential_of_a_source_or_the_bucket(password: str) -> None:
     config = ClusterConfig(
-        tasks=TaskSettings(queues=QueueSettings(high="redis://:hunter2@host/0")),
+        tasks=TaskSettings(sources=(SourceSettings("orders", "redis://:hunter2@host/0"),)),
         cache=CacheSettings(redis_url=f"redis://:{password}@host/1"),
         blobs=BlobSettings(url="s3://key:hunter2@bucket"),
     )

@@ -203,14 +203,14 @@ def test_a_master_that_was_away_sees_no_outage(files: list[History]) -> None:
     assert downtime_s(files[0], 100) == 0
 
 
-@pytest.mark.parametrize("fault", ["none", "primary", "dispatcher", "broker", "instances", "provider"])
+@pytest.mark.parametrize("fault", ["none", "primary", "dispatcher", "instances", "provider"])
 def test_an_outage_counts_from_its_start(files: list[History], fault: str) -> None:
     """The replicated state shows none of these."""
     marks, detector = availability.Marks(), availability.OutageDetector(3)
     for now_s in range(200):
         now_ms, stuck_ms = START_MS + 1000 * now_s, 1000 * (now_s - 50) * (50 < now_s < 150)
         current = fault if stuck_ms else "none"
-        report = PartitionSamples(partition="a.0", problem="refused" * (current == "broker"))
+        report = PartitionSamples(partition="a.0")
         heartbeat = Heartbeat(partition_samples=[report] * (current != "dispatcher"))
         detector.on_heartbeat("w2" if current == "primary" else "w1", heartbeat, now_s)
         values = {"slots": int(current != "instances"), "oldest_wait_time": stuck_ms}

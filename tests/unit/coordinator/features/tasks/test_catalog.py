@@ -10,14 +10,12 @@ from coordinator.api.v1 import command_pb2
 from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterApp, RegisterAppRequest
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model import WallMs
 from coordinator.common.model.errors import Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.status import problems
-from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog, loss_problems
-from coordinator.features.tasks.model import BROKER_LOSS_SHOWN_MS
+from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from coordinator.features.tasks.server import CatalogService
 from tests.support.drivers.machine import MachineDriver
@@ -44,15 +42,6 @@ def driver() -> MachineDriver:
 def test_the_catalog_survives_a_snapshot(driver: MachineDriver) -> None:
     """All four tables are saved."""
     assert decode_snapshot(encode_snapshot(driver.state)) == driver.state
-
-
-def test_a_broker_loss_is_one_event_and_a_temporary_problem(driver: MachineDriver) -> None:
-    """Every heartbeat repeats it."""
-    loss = {"partition": "gpt.1", "broker": "redis:6379", "writes": 3, "noticed_unix_ms": 1_000}
-    assert [len(driver.accept(record_broker_loss=loss).records) for _ in range(2)] == [1, 0]
-    (problem,) = loss_problems(driver.state, WallMs(2_000))
-    assert problem.startswith("Redis at redis:6379 lost task records of gpt.1")
-    assert not loss_problems(driver.state, WallMs(1_000 + BROKER_LOSS_SHOWN_MS))
 
 
 def test_a_repeated_registration_changes_nothing(driver: MachineDriver) -> None:

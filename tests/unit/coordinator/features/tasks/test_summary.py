@@ -1,18 +1,17 @@
 """Summaries of pools and queues."""
 
-from coordinator.api.v1.task_pb2 import ClassStats, InstanceStats, PartitionStats, QueueStatus
+from coordinator.api.v1.task_pb2 import ClassStats, InstanceStats, PartitionStats
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.summary import InstanceSummary, summarize_pools, summarize_queues
 
 
-def partition(ready: int, excluded_reason: str = "", problem: str = "") -> PartitionStats:
+def partition(ready: int, excluded_reason: str = "") -> PartitionStats:
     return PartitionStats(
         pool="gpt",
         classes=[
             ClassStats(priority=parse_priority("P2"), ready=ready, started_total=4, started_in_sla_total=3),
             ClassStats(priority=parse_priority("P3"), delayed=1, running=2),
         ],
-        queues=[QueueStatus(name="high", backend="redis", problem=problem)],
         instances=[InstanceStats(id="w1", slots=5, running=2, excluded_reason=excluded_reason)],
     )
 
@@ -21,7 +20,7 @@ def test_partitions_and_classes_are_added_up() -> None:
     """An instance appears once, with its slots in all partitions."""
     partitions = [partition(1), partition(2)]
     critical, high, _, _ = summarize_queues(partitions)
-    assert (high.backend, high.ready, high.delayed, high.sla_share, critical.sla_share) == ("redis", 3, 2, 0.75, None)
+    assert (high.ready, high.delayed, high.sla_share, critical.sla_share) == (3, 2, 0.75, None)
     (pool,) = summarize_pools(partitions)
     assert (pool.instances, pool.waiting, pool.problems) == ([InstanceSummary("w1", 10, 4, "")], 5, [])
 
@@ -33,6 +32,6 @@ def test_a_pool_without_slots_is_a_problem_only_while_tasks_are_ready() -> None:
 
 
 def test_outages_are_reported_once() -> None:
-    """Both a broker and a dispatcher can be unavailable."""
-    pools = summarize_pools([*[partition(0, problem="redis is down")] * 2, PartitionStats(pool="tts", problem="gone")])
-    assert [pool.problems for pool in pools] == [["redis is down"], ["dispatcher unavailable: gone"]]
+    """Each of the four queues has the same problem."""
+    pools = summarize_pools([partition(0), PartitionStats(pool="tts", problem="gone")])
+    assert [pool.problems for pool in pools] == [[], ["dispatcher unavailable: gone"]]

@@ -128,18 +128,6 @@ def test_an_urgent_task_gets_the_next_slot(pool: MachineDriver) -> None:
     assert pool.finish() == urgent
 
 
-def test_a_slot_is_kept_for_an_urgent_task_in_the_broker(pool: MachineDriver) -> None:
-    """A prefetched task waits for the urgent delivery, and a message is acked with its claim."""
-    pool.restart(brokered_queues=["high"])
-    low, urgent = pool.submit(priority="P3"), pool.submit(priority="P2")
-    pool.turn(lambda: pool.machine.table.deliver("high", [low]))
-    assert not pool.last.acks
-    pool.attach()
-    pool.turn(lambda: pool.machine.table.deliver("high", [urgent]))
-    assert pool.last.acks == [("high", urgent)]
-    assert [pool.finish(), pool.finish()] == [urgent, low]
-
-
 @pytest.mark.parametrize(("flood", "positions"), [("P1", [9, 19]), ("P0", [30, 31])])
 def test_ageing_gives_a_starved_class_a_share(pool: MachineDriver, flood: str, positions: list[int]) -> None:
     """An overdue class gets every tenth claim, but never at the expense of P0."""

@@ -15,9 +15,8 @@ from coordinator.api.v1.task_pb2 import JournalEntry, ListTasksRequest, TaskOutp
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
-from coordinator.common.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
+from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown, TaskNotFound
 from coordinator.features.tasks.model import partition_key
-from coordinator.features.tasks.settings import QueueSettings, TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
@@ -209,15 +208,6 @@ async def test_a_full_stage_stops_the_stage_before_it(pool: LocalPool) -> None:
         second.finish(assignment)
     first.finish(await first.take(), result='"not a number"')
     assert "the next stage rejected the result" in (await pool.wait(held.id)).error
-
-
-async def test_an_offline_store_affects_only_its_queue() -> None:
-    """Its submissions are refused, and the other queues run."""
-    async with LocalPool(TaskSettings(queues=QueueSettings(critical="redis://127.0.0.1:1"))) as pool:
-        with pytest.raises(BackendUnavailable, match="queue critical is unavailable"):
-            await pool.submit(submission(priority="P0"))
-        task = await pool.submit(submission())
-        assert (await pool.executor().take()).task_id == task.id
 
 
 async def test_reserved_keys_are_hidden_but_backed_up(pool: LocalPool) -> None:

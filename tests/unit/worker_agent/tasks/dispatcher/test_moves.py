@@ -24,7 +24,6 @@ from tests.support.drivers.dispatcher import LocalPool
 from tests.support.fakes.grants import make_grants
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher.broker_watch import BrokerWatch
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.rpc import intake, queries, service
 from worker_agent.tasks.dispatcher.rpc.callers import Caller
@@ -53,10 +52,7 @@ class Worker:
             await commit(rows)
 
         store.commit = commit_when_allowed
-        watch = BrokerWatch(self.partition, clock)
-        self.dispatcher = Dispatcher(
-            self.partition, 1, shard.config, store, shard, shard.journals, clock, watch, grants
-        )
+        self.dispatcher = Dispatcher(self.partition, 1, shard.config, store, shard, shard.journals, clock, grants)
         host: Any = Mock(router=self.router, journals=shard.journals, grants=grants)
         host.get, host.task_id_key = AsyncMock(return_value=self.dispatcher), lambda: grants.keys().task_id_key
         host.arguments.screen = AsyncMock(side_effect=lambda tasks, *_: [None] * len(tasks))

@@ -84,19 +84,6 @@ def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(
     assert (pool.stored[task].state == EXPIRED) == bool(deadline_s)
 
 
-def test_a_parked_task_does_not_occupy_the_broker(pool: MachineDriver) -> None:
-    """Its message is acked once, so other users' messages keep arriving."""
-    pool.restart(brokered_queues=["high"])
-    pool.attach()
-    first, second = pool.submit(user="ann"), pool.submit(user="ann")
-    pool.turn(lambda: pool.machine.table.deliver("high", [first]))
-    throttle(pool)
-    pool.turn(lambda: pool.machine.table.deliver("high", [second]))
-    assert (pool.last.acks, pool.assigned) == ([("high", second)], [])
-    pool.wait(2)
-    assert pool.finish() == second
-
-
 @pytest.mark.parametrize("is_local", [True, False])
 def test_a_provider_throttle_pauses_the_pool_then_ramps_up(pool: MachineDriver, is_local: bool) -> None:
     """The backlog is not demand until the provider has stopped throttling."""

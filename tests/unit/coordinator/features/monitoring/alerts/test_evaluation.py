@@ -199,13 +199,13 @@ def test_a_second_outage_does_not_wait_behind_the_first() -> None:
     fleet = Fleet()
 
     def pages(*pools: str) -> list[Notification]:
-        fleet.values = {f"pool/{name}": {"partitions_offline": name in pools} for name in "abz"}
-        fleet.advance(0, 30, 10)
+        fleet.values = {f"pool/{name}": {"handler_error_rate": 100 * (name in pools)} for name in "abz"}
+        fleet.advance(0, 45, 10)
         return [each for each in fleet.deliver() if each.channel == "slack"]
 
     assert "NEW" not in pages("a", "b")[0].body
     (page,) = pages("b", "z")
-    assert page.title == "CRITICAL: broker_unavailable (2 firing, 1 new)"
+    assert page.title == "CRITICAL: tasks_failing (2 firing, 1 new)"
     assert [line.partition(":")[0] for line in page.body.splitlines()[2:]] == ["NEW pool/z", "pool/b", "pool/a"]
     for _ in range(3):
         assert not pages("a", "b") + pages("b", "z")
@@ -215,7 +215,7 @@ def test_a_storm_of_new_subjects_is_bounded() -> None:
     """Another pool fails every ten seconds for twenty minutes. Each is reported in the end."""
     fleet, titles = Fleet(), []
     for number in range(120):
-        fleet.values[f"pool/p{number}"] = {"partitions_offline": 1}
+        fleet.values[f"pool/p{number}"] = {"handler_error_rate": 100}
         fleet.advance(10)
         titles += fleet.titles()
     assert 6 < len(titles) <= 13

@@ -1,4 +1,4 @@
-"""Tasks on real processes while instances, the dispatcher and the brokers are killed and the dispatcher's shard moves.
+"""Tasks on real processes while instances and the dispatcher are killed and the dispatcher's shard moves.
 
 Traffic runs throughout. In addition, each fault hits tasks that are held between a completed step and their commit.
 """
@@ -19,20 +19,16 @@ import pytest
 
 from coordinator.api.records import Task
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import BackendUnavailable
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.cluster import Cluster
-from tests.support.servers.brokers import START_TIMEOUT_S, Broker
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.campaign
 
-OUTAGE_TIMEOUT_S = START_TIMEOUT_S + WAIT_S
-"""For waits that can include the restart of a broker."""
 PRIORITIES = ("P0", "P2", "P4", "P6")
 """One class of each queue."""
 
@@ -59,12 +55,12 @@ class Workload:
                 "append", arguments, user=user, priority=priority, idempotency_key=message
             ),
             f"{message} is accepted",
-            OUTAGE_TIMEOUT_S,
+            WAIT_S,
         )
 
     def collect(self, handles: list[TaskHandle]) -> None:
         for handle in handles:
-            task = handle.wait(OUTAGE_TIMEOUT_S)
+            task = handle.wait(WAIT_S)
             self._finished[json.loads(task.arguments)["message"]] = task
 
     def converse(self, user: str) -> None:
@@ -112,7 +108,7 @@ class Workload:
         assert any(task.failures for task in self._finished.values()), "no attempt was lost"
 
 
-def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Broker]) -> None:
+def inject_faults(cluster: LocalCluster, work: Workload) -> None:
     def recover() -> None:
         cluster.start()
         cluster.wait_ready()
@@ -123,34 +119,15 @@ def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Brok
     with work.holding("dispatcher"):
         cluster.kill(work.dispatcher())
     recover()
-    for priority, broker in brokers.items():
-        with work.holding(f"broker-{priority}-"):
-            broker.kill()
-            try:
-                wait_until(lambda: any(queue.problem for queue in work.client.queues.list()), "the outage")
-                with pytest.raises(BackendUnavailable):
-                    work.client.tasks.submit(
-                        "append", {"journal": str(work.journal), "message": "refused"}, user="ann", priority=priority
-                    )
-            finally:
-                broker.start()
     with work.holding("move"):
         host = work.dispatcher()
         work.client.nodes.drain(host)
         work.dispatcher(other_than=host)
 
 
-@pytest.mark.parametrize("profile", ["embedded", "production"])
-def test_accepted_tasks_finish_exactly_once(
-    profile: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_accepted_tasks_finish_exactly_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every accepted task reaches one final state, no completed step runs again, and histories are exact."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    brokers: dict[str, Broker] = {}
-    if profile == "production":
-        brokers = {"P0": request.getfixturevalue("redis"), "P2": request.getfixturevalue("rabbitmq")}
-        monkeypatch.setenv("CLUSTER__TASKS__QUEUES__CRITICAL", brokers["P0"].url)
-        monkeypatch.setenv("CLUSTER__TASKS__QUEUES__HIGH", brokers["P2"].url)
 
     def configure(config: ClusterConfig) -> ClusterConfig:
         pool = PoolSettings("default", balancer="least_connections", slow_start_s=0)
@@ -169,12 +146,11 @@ def test_accepted_tasks_finish_exactly_once(
         with ThreadPoolExecutor() as threads:
             conversations = [threads.submit(work.converse, user) for user in ("ann", "bob", "eve")]
             try:
-                inject_faults(cluster, work, brokers)
+                inject_faults(cluster, work)
             finally:
                 work.stopping.set()
         for conversation in conversations:
             conversation.result()
         work.check()
     for log in (cluster.directory / "logs").iterdir():
-        assert "hunter2" not in log.read_text(), log
         assert "Traceback" not in log.read_text(), log

@@ -1,1 +1,0 @@
-"""Queue backends. They store and order tasks; the dispatcher implements all semantics."""

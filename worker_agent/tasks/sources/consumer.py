@@ -1,0 +1,122 @@
+"""Turn a source's messages into tasks, one window at a time.
+
+1. A message is settled only once its task is committed, or it is refused for good. Any other outcome leaves it in the
+   window. Its id is an idempotency key, so submitting it again is safe.
+2. A window starts at the broker's oldest unsettled message. In it, each submission names the previous one of its user
+   (`after_nonce`), and becomes a task only together with that one. So no task overtakes an unsettled message of its
+   user, although the whole window is one batch.
+
+Both also hold while a deposed consumer still runs, so there is no fence.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import dataclass
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    QueueFull,
+    QuotaExceeded,
+    UnknownTask,
+)
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.tasks import model
+from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.settings import SourceSettings
+from worker_agent.tasks.sources.broker import Delivery
+from worker_agent.tasks.sources.message import dead_letter, parse_message
+
+
+@dataclass(slots=True)
+class _Pending:
+    submission: TaskSubmission
+    delay: str = ""
+    """Why it was not accepted, although it was its user's first."""
+
+
+class Consumer:
+    """Decides what becomes of each message. It remembers only the last window."""
+
+    def __init__(self, source: SourceSettings, router: TaskRouter) -> None:
+        self._source = source
+        self._router = router
+        self._known: dict[bytes, _Pending | bytes] = {}
+        """By body, the parsed message or its dead letter."""
+        self.delay = ""
+        """Why a message of the last window has to wait, or ""."""
+
+    async def submit(self, window: Sequence[Delivery]) -> list[tuple[Delivery, bytes | None]]:
+        """Return the messages to settle, each with its dead letter or None. Raises CoordinatorError in an outage."""
+        self._known = await in_thread(self._parse, [each.body for each in window])
+        settled: list[tuple[Delivery, bytes | None]] = []
+        valid: list[tuple[Delivery, _Pending]] = []
+        for delivery in window:
+            if isinstance(parsed := self._known[delivery.body], bytes):
+                settled.append((delivery, parsed))
+            else:
+                valid.append((delivery, parsed))
+        chained = _chain([pending for _, pending in valid], await self._router.catalog.get())
+        outcomes = await self._router.submit_many(list(chained.values()))
+        self.delay, refused = "", []
+        for (index, submission), outcome in zip(chained.items(), outcomes, strict=True):
+            delivery, pending = valid[index]
+            if not isinstance(outcome, CoordinatorError):
+                settled.append((delivery, None))
+            elif _is_final(outcome):
+                refused.append((delivery, str(outcome)))
+            else:
+                # Otherwise the retries in an overload would use up the user's quota.
+                pending.submission.is_counted |= not isinstance(outcome, QuotaExceeded | UnknownTask)
+                if not submission.after_nonce:
+                    self.delay = pending.delay = str(outcome)
+        if refused:
+            settled += await in_thread(lambda: [(each, dead_letter(each.body, reason)) for each, reason in refused])
+        for delivery, _ in settled:  # A copy that arrives later is a new submission.
+            self._known.pop(delivery.body, None)
+        return settled
+
+    def _parse(self, bodies: Sequence[bytes]) -> dict[bytes, _Pending | bytes]:
+        parsed: dict[bytes, _Pending | bytes] = {}
+        for body in bodies:
+            try:
+                parsed[body] = self._known.get(body) or _Pending(parse_message(body, self._source))
+            except (InvalidRequest, Forbidden) as error:
+                parsed[body] = dead_letter(body, str(error))
+        return parsed
+
+
+def _chain(window: Sequence[_Pending], catalog: Catalog) -> dict[int, TaskSubmission]:
+    """Return the submissions to send, by position. Leave out those that would only be refused as out of order."""
+    chained: dict[int, TaskSubmission] = {}
+    last: dict[str, TaskSubmission] = {}
+    ended: set[str] = set()
+    for index, pending in enumerate(window):
+        user, name = pending.submission.user, pending.submission.name
+        previous = last.get(user)
+        if previous and _pool(previous.name, catalog) != _pool(name, catalog):  # A batch goes to one pool.
+            ended.add(user)
+        if user not in ended:
+            submission = last[user] = chained[index] = copy(pending.submission)
+            submission.nonce, submission.after_nonce = secrets.token_hex(8), previous.nonce if previous else ""
+        if pending.delay:
+            ended.add(user)
+    return chained
+
+
+def _pool(name: str, catalog: Catalog) -> str:
+    is_known = name in catalog.tasks or name in catalog.pipelines
+    return model.find_definition(catalog, name).pool if is_known else ""
+
+
+def _is_final(error: CoordinatorError) -> bool:
+    if isinstance(error, QueueFull | QuotaExceeded):
+        return error.is_user_limit  # Waiting for one user's room would hold up all the others.
+    # The operator has listed the task, so its application is yet to start.
+    return isinstance(error, InvalidRequest | Forbidden) and not isinstance(error, UnknownTask)
