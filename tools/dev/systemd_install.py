@@ -22,6 +22,7 @@ TOOL = "deploy/systemd/install"
 SOURCE = ROOT / "tools" / "deploy" / "systemd"
 PREFIX = Path("/opt/fleet-coordinator")
 SETTINGS = Path("/etc/fleet-coordinator")
+APPARMOR_RESTRICTION = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 ID_VARIABLES = {"master": "COORDINATOR_ID", "worker": "WORKER_AGENT_ID"}
 START_TIMEOUT_S = 90.0
 IMPORT_DAEMONS = (
@@ -55,6 +56,8 @@ def main(arguments: list[str]) -> None:
             if (SETTINGS / f"{role}.env").exists():
                 shutil.copyfile(SOURCE / f"fleet-{role}.service", f"/etc/systemd/system/fleet-{role}.service")
                 run(["systemctl", "enable", f"fleet-{role}"], "enabling the service")  # Also reloads the units.
+        if (SETTINGS / "worker.env").exists():
+            _prepare_sandbox()
         for role, daemon_id in ids.items():
             _start(f"fleet-{role}")
             print(f"{role} {daemon_id} is running; for its log, run: journalctl -u fleet-{role}")
@@ -152,6 +155,15 @@ def _set_variables(path: Path, variables: dict[str, str]) -> None:
     path.touch(0o600)
     kept = [line for line in path.read_text(encoding="utf-8").splitlines() if line.partition("=")[0] not in variables]
     path.write_text("\n".join([*kept, *map("=".join, variables.items()), ""]), encoding="utf-8")
+
+
+def _prepare_sandbox() -> None:
+    """Let the worker create user namespaces. A missing bubblewrap is no error, because not every app runs programs."""
+    if APPARMOR_RESTRICTION.exists():
+        profile = shutil.copyfile(SOURCE.parent / "sandbox" / "fleet-worker.apparmor", "/etc/apparmor.d/fleet-worker")
+        run(["apparmor_parser", "--replace", profile], "loading the AppArmor profile")
+    if not shutil.which("bwrap"):
+        print("bwrap not found, so tasks cannot run programs; install bubblewrap and restart fleet-worker")
 
 
 def _start(unit: str) -> None:

@@ -1,14 +1,19 @@
 # A whole cluster on one Docker host. See tools/docs/deploy/containers.md.
 name: fleet
 
+x-service: &service
+  restart: unless-stopped
+  # By default, Docker keeps a container's whole log.
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}}
+
 x-fleet: &fleet
+  <<: *service
   image: ${FLEET_IMAGE:-fleet-coordinator}
   init: true
   read_only: true
   tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  restart: unless-stopped
   configs: [cluster.toml]
   environment: &environment
     CLUSTER_CONFIG: /cluster.toml
@@ -27,11 +32,19 @@ x-master: &master
     consul: {condition: service_started}
   healthcheck:
     <<: *probe
-    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7201/health')"]
+    test: [CMD, curl, -fsS, "http://127.0.0.1:7201/health"]
 
 # Three services instead of three replicas, because each agent needs its own id and volume.
 x-agent: &agent
   <<: *fleet
+  # Workspaces are in /tmp, which Docker would mount noexec.
+  tmpfs: ["/tmp:exec"]
+  # The sandbox creates namespaces and mounts its own /proc, which Docker's defaults forbid.
+  security_opt:
+    - no-new-privileges:true
+    - seccomp=../sandbox/seccomp.json
+    - apparmor=${FLEET_APPARMOR:-unconfined}
+    - systempaths=unconfined
   environment:
     <<: *environment
     WORKER_AGENT_APP: ${FLEET_APP:-worker_agent.examples.agent:app}
@@ -50,7 +63,7 @@ x-agent: &agent
   stop_grace_period: 75s  # Twice worker.stop_grace_s, plus the handoff.
   healthcheck:
     <<: *probe
-    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7401/health/ready')"]
+    test: [CMD, curl, -fsS, "http://127.0.0.1:7401/health/ready"]
   deploy:
     resources:
       limits: {cpus: "2", memory: 4G}
@@ -108,8 +121,8 @@ services:
     volumes: ["proxy:/data", "upstreams:/upstreams"]
 
   loadbalancer:
+    <<: *service
     image: nginx:1.28-alpine
-    restart: unless-stopped
     ports: ["80:80", "443:443"]
     command:
       - sh
@@ -125,21 +138,23 @@ services:
     depends_on: [upstreams, agent1, agent2, agent3]
 
   consul:
+    <<: *service
     image: hashicorp/consul:1.21
-    restart: unless-stopped
-    command: consul agent -server -bootstrap-expect=1 -node=consul -client=0.0.0.0 -data-dir=/consul/data
+    # Only on loopback: Consul has no ACLs, and programs in a sandbox may reach the host's public address.
+    ports: ["127.0.0.1:8500:8500"]
+    command: consul agent -server -ui -bootstrap-expect=1 -node=consul -client=0.0.0.0 -data-dir=/consul/data
     volumes: ["consul_data:/consul/data"]
 
   redis:
+    <<: *service
     image: redis:7-alpine
-    restart: unless-stopped
     command: [redis-server, --dir, /data, --appendonly, "yes", --appendfsync, always, --requirepass, "${REDIS_PASSWORD}"]
     volumes: ["redis_data:/data"]
 
   rabbitmq:
+    <<: *service
     image: rabbitmq:4.2-alpine
     hostname: rabbitmq  # It names the data directory.
-    restart: unless-stopped
     environment:
       RABBITMQ_DEFAULT_USER: fleet
       RABBITMQ_DEFAULT_PASS: ${RABBITMQ_PASSWORD}
@@ -149,8 +164,8 @@ services:
     volumes: ["rabbitmq_data:/var/lib/rabbitmq"]
 
   postgres:
+    <<: *service
     image: postgres:15-alpine
-    restart: unless-stopped
     environment:
       POSTGRES_DB: fleet
       POSTGRES_USER: fleet
@@ -158,16 +173,16 @@ services:
     volumes: ["postgres_data:/var/lib/postgresql/data"]
 
   prometheus:
+    <<: *service
     image: prom/prometheus:v3.5.0
-    restart: unless-stopped
     command: [--config.file=/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=90d]
     configs: [prometheus.yml]
     volumes: ["prometheus_data:/prometheus", "monitoring:/monitoring:ro"]
     depends_on: *after-init
 
   grafana:
+    <<: *service
     image: grafana/grafana:12.1.0
-    restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
     environment:
       GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_PASSWORD:?set it in .env}

@@ -1,6 +1,6 @@
 # One image for masters, workers and clusterctl. From the root of the checkout:
 #   docker build -f tools/deploy/docker/Dockerfile -t fleet-coordinator .
-# For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
+# APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
 FROM python:3.11-slim-bookworm AS build
 ARG EXTRAS=kubernetes,llm,postgres,rabbitmq,redis,s3
 COPY . /source
@@ -9,9 +9,8 @@ RUN python -m venv /opt/venv \
 
 FROM python:3.11-slim-bookworm
 ARG APT_PACKAGES=""
-RUN if [ -n "$APT_PACKAGES" ]; then \
-        apt-get update && apt-get install -y --no-install-recommends $APT_PACKAGES && rm -rf /var/lib/apt/lists/*; \
-    fi
+RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap curl $APT_PACKAGES \
+    && rm -rf /var/lib/apt/lists/*
 RUN groupadd --gid 10001 fleet && useradd --uid 10001 --gid fleet --home-dir /data fleet \
     && install -d -o fleet -g fleet /data
 COPY --from=build /opt/venv /opt/venv

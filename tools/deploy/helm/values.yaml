@@ -19,6 +19,19 @@ antiAffinity: true
 # Empty for the default class.
 storageClass: ""
 
+# Lets workers and instances start the sandbox of workspace.run. Their pods then get a user namespace and an unmasked
+# /proc, which need Kubernetes 1.33, containerd 2 and Linux 6.3.
+sandbox:
+  # With false, workspace.run is refused, and every pod meets the `restricted` Pod Security Standard.
+  allowed: true
+  # For each user's programs. Keep it well below the workers' limit, at which Kubernetes kills the whole container.
+  memoryBytesMax: 1073741824
+  # The runtime's default profiles forbid namespaces and mounts. ../sandbox has profiles to install on the nodes:
+  # {type: Localhost, localhostProfile: fleet-worker.json}
+  seccompProfile: {type: Unconfined}
+  # Nodes with Ubuntu 24.04 or later need {type: Localhost, localhostProfile: fleet-worker}
+  appArmorProfile: {type: Unconfined}
+
 masters:
   # 3 or 5. It cannot be changed after installation.
   replicas: 3

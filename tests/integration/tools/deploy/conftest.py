@@ -2,15 +2,14 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 from tests.integration.tools.deploy.hosts import Network
 
 
-@pytest.fixture
-def network(tmp_path: Path) -> Iterator[Network]:
-    """An empty subnet. Each host's log is in `tmp_path`."""
+@pytest.fixture(scope="module")
+def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
+    """An empty subnet. Afterwards, each host's journal is in its `directory`."""
     with ExitStack() as stack:
-        yield Network(tmp_path, stack)
+        yield Network(tmp_path_factory.mktemp("network"), stack)

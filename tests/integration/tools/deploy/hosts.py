@@ -1,58 +1,64 @@
-"""Machines and containers made of Linux namespaces. Needs root.
+"""Debian 12 machines that boot under systemd-nspawn. Needs root.
 
-Each host has its own address, processes and host name, and a disposable overlay of this machine's root file system.
-The bridge is in a namespace too, so nothing changes this machine's network or files except through a volume.
+Each has a disposable overlay of one cached tree. Their bridge is in a network namespace, and nspawn makes `/proc/sys`
+read-only apart from the network's settings, so Docker and the kubelet cannot change this machine's firewall or kernel.
 """
 
 from __future__ import annotations
 
-import ctypes
-import http.client
-import shlex
+import hashlib
+import os
+import shutil
+import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.support.waiting import WAIT_S
-from tools.dev.environment import ROOT, cache_directory
+from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.debian_package import machine_sources
+from tools.dev.environment import ROOT, cache_directory, create_once
 
+DEPLOY = ROOT / "tools" / "deploy"
 SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin"
-BOOT_S = 2 * WAIT_S
-"""For waits that include the start of a simulated machine or container."""
+BOOT_S = 3 * WAIT_S
+"""For waits that include the start of a machine or a container."""
+INSTALL_S = 15 * WAIT_S
+"""For commands that may download and install packages."""
 
-_CREATE_ROOT = """
-mount -t tmpfs tmpfs "$PWD" && cd "$PWD" || exit 1
-mkdir upper work root
-mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work overlay root
-mount -t tmpfs tmpfs root/tmp
-for each in dev run; do mount -t tmpfs -o mode=755 tmpfs root/$each; done
-for each in null zero random urandom; do touch root/dev/$each; mount --bind /dev/$each root/dev/$each; done
-mkdir -m 1777 root/dev/shm
-mount -t proc proc root/proc
-mount --bind -o ro root/proc/sys root/proc/sys
-mount -t sysfs -o ro sysfs root/sys
+_BUILD = """
+debootstrap --variant=minbase --include=ca-certificates,python3,python3-venv bookworm root "$0"
+# Use the package indexes and the CAs that this machine uses.
+cp -rL /usr/local/share/ca-certificates root/usr/local/share
+[ ! -e /etc/pip.conf ] || cp /etc/pip.conf root/etc
+chroot root sh -ec 'update-ca-certificates; apt-get clean; ln -s /usr/bin/python3 /usr/local/bin/python'
+printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin root/usr/sbin/policy-rc.d
+echo force-unsafe-io > root/etc/dpkg/dpkg.cfg.d/unsafe-io
+tar -C root -cf python.tar .
+
+systemd-nspawn -qD root --register=no --keep-unit --pipe -E DEBIAN_FRONTEND=noninteractive sh -ec '
+    apt-get update
+    apt-get install -y --no-install-recommends systemd dbus procps iproute2 curl sudo openssh-client openssh-server \
+        bubblewrap docker.io iptables containernetworking-plugins age cron haproxy nginx
+    apt-get clean
+    rm -r /etc/systemd/system/*.wants  # Each test starts the services that it needs.
+    ln -s /dev/null /etc/tmpfiles.d/tmp.conf  # Volumes may be in /tmp.
+    systemctl mask systemd-sysctl systemd-binfmt console-getty
+    chmod 755 /root'
 """
-_BOOT_SYSTEMD = """
-mount -t cgroup2 cgroup2 /sys/fs/cgroup
-mount -t tmpfs -o mode=755 tmpfs /lib/systemd/system-generators
-mount -t tmpfs -o mode=755 tmpfs /etc/systemd/system
-cd /etc/systemd/system
-cp /lib/systemd/system/systemd-journald.service /lib/systemd/system/systemd-journald.socket .
-for each in sysinit basic multi-user; do printf '[Unit]\\nWants=systemd-journald.service\\n' > $each.target; done
-export container=test SYSTEMD_UNIT_PATH=$PWD
-echo ready
-exec setpriv --bounding-set=-sys_time,-sys_module,-sys_boot,-sys_rawio,-syslog,-audit_read,-audit_control \\
-    /lib/systemd/systemd --unit=multi-user.target
+_BOOT = """
+# nspawn mounts the controllers of cgroup v1 read-only. The machine sees only its own groups in them.
+for each in $(findmnt -nlt cgroup -o target); do mount -o remount,bind,rw $each; done
+echo nameserver 10.0.2.3 > /etc/resolv.conf  # slirp4netns
+rm /etc/hostname
+exec setpriv --pdeathsig=KILL /lib/systemd/systemd
 """
-"""Boots with no units but the journal."""
 
 
 @dataclass(frozen=True)
@@ -64,150 +70,138 @@ class Volume:
     is_read_only: bool = False
 
 
-class Host:
-    """A running set of namespaces. `environment`, `user` and `directory` apply to later commands."""
+def debian_tree() -> Path:
+    """Return a directory with `root`, the machines' files, and `python.tar`, a smaller Debian with only Python."""
+    if os.geteuid():
+        pytest.skip("needs root")
+    if not all(map(shutil.which, ("debootstrap", "systemd-nspawn", "slirp4netns"))):
+        pytest.fail("run: apt-get install debootstrap systemd-container slirp4netns", pytrace=False)
+    directory = cache_directory() / f"debian-{hashlib.sha256(_BUILD.encode()).hexdigest()[:8]}"
 
-    def __init__(self, name: str, first: psutil.Process, log: Path, stack: ExitStack) -> None:
+    def build() -> None:
+        directory.mkdir()
+        with ExitStack() as stack:
+            command = [*_enter_new_cgroups(stack), "unshare", "--mount", "sh", "-ec", _BUILD, machine_sources()[0].uri]
+            subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, check=True)
+
+    create_once(directory, build)
+    return directory
+
+
+def checkout() -> list[Volume]:
+    """Return the volumes that give a host this checkout, its Python environment and the cached programs."""
+    paths = {ROOT, Path(sys.prefix), Path(sys.base_prefix), cache_directory()} - {Path("/usr"), Path("/usr/local")}
+    return [Volume(path, str(path), True) for path in sorted(paths | {path.resolve() for path in paths})]
+
+
+class Host:
+    """A running machine. `environment` and `directory` apply to later commands, which run as root."""
+
+    def __init__(self, name: str, init_id: int) -> None:
         self.name = name
-        self.root = Path(f"/proc/{first.pid}/root")
+        self.root = Path(f"/proc/{init_id}/root")
         self.environment = {"PATH": SYSTEM_PATH, "HOME": "/root"}
-        self.user = "0"
         self.directory = "/"
-        self.close = stack.close
-        self._first = first
-        self._log = log
-        self._stack = stack
+        self._init_id = init_id
 
     @property
     def prefix(self) -> list[str]:
         """The arguments that run a command on this host."""
-        enter = ["nsenter", f"-t{self._first.pid}", "-m", "-n", "-u", "-i", "-p", f"-S{self.user}", f"-G{self.user}"]
+        enter = ["nsenter", f"--target={self._init_id}", "--all"]
         return [*enter, "/usr/bin/env", "-i", "-C", self.directory, *map("=".join, self.environment.items())]
 
-    def run(self, command: str | Sequence[str], status: int | None = 0) -> str:
-        """Run a shell script or a command, check its exit status unless that is None, and return its output."""
-        arguments = ["bash", "-eo", "pipefail", "-c", command] if isinstance(command, str) else command
-        done = subprocess.run([*self.prefix, *arguments], input="", capture_output=True, text=True, timeout=2 * BOOT_S)
-        assert status in (None, done.returncode), f"{self.name}: {command}\n{done.stdout}{done.stderr}"
+    def run(self, script: str, status: int | None = 0, timeout_s: float = 2 * BOOT_S) -> str:
+        """Run a shell script, check its exit status unless that is None, and return its output."""
+        command = [*self.prefix, "bash", "-eo", "pipefail", "-c", script]
+        done = subprocess.run(command, input="", capture_output=True, text=True, timeout=timeout_s)
+        assert status in (None, done.returncode), f"{self.name}: {script}\n{done.stdout}{done.stderr}"
         return done.stdout + (done.stderr if done.returncode else "")
 
-    def start(self, command: Sequence[str]) -> None:
-        """Start the host's main process."""
-        with self._log.open("ab") as log:
-            self._main = subprocess.Popen([*self.prefix, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self._stack.enter_context(self._main)
-        self._stack.callback(_kill, self._first)
+    def wait_for(self, script: str) -> None:
+        """Repeat a script until it succeeds."""
+        self.run(f"until {{ {script}; }} &>/tmp/last; do ((SECONDS < {BOOT_S:.0f})) || ! cat /tmp/last; sleep 1; done")
 
-    def check_running(self) -> None:
-        """Fail with the end of the log if the main process has exited."""
-        assert self._main.poll() is None, f"{self.name} exited:\n{self._log.read_text()[-3000:]}"
+    def write(self, path: str, text: str) -> None:
+        """Create a file and its directory."""
+        (file := self.root / path.removeprefix("/")).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
 
-    def stop(self, grace_s: float) -> None:
-        """Send SIGTERM to the main process, require a clean exit, and remove the host."""
-        psutil.Process(self._main.pid).children()[0].terminate()
-        assert self._main.wait(grace_s) == 0
-        self.close()
+    @contextmanager
+    def online(self) -> Iterator[None]:
+        """Give the host and its containers a route to the package indexes."""
+        command = ["slirp4netns", "--configure", "--mtu=65520", "--disable-host-loopback", str(self._init_id), "tap0"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+            try:
+                self.wait_for("ip route show default | grep tap0")
+                yield
+            finally:
+                process.kill()
 
 
 class Network:
-    """The subnet 10.0.0.0/24, with names in a shared /etc/hosts. Closing `stack` ends every process."""
+    """The subnet 10.0.0.0/24. Closing `stack` saves each host's journal in `directory` and ends every process."""
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
-        if subprocess.call("unshare --net --mount ip link add type veth", shell=True):
-            pytest.skip("needs root, network namespaces and iproute2")
         self.directory = directory
+        self._tree = debian_tree() / "root"
         self._stack = stack
-        self._addresses = {"localhost": "127.0.0.1"}
         self._numbers = iter(range(1, 254))
-        script = "ip link add br0 up type bridge; ip address add 10.0.0.254/24 dev br0; echo ready; exec cat"
-        self._bridge = self._hold(stack, ["unshare", "--net"], script).pid
-        (directory / "hosts").touch()
+        command = ["unshare", "--net", "sh", "-ec", "ip link add br0 up type bridge; echo ready; exec cat"]
+        self._bridge = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert self._bridge.stdout is not None
+        assert self._bridge.stdout.readline() == b"ready\n"
 
-    def allocate(self, name: str) -> str:
-        """Give a name the next address, and return that."""
-        self._addresses[name] = f"10.0.0.{next(self._numbers)}"
-        # In place and with a fixed width, because the hosts have mounted this file and may be reading it.
-        with (self.directory / "hosts").open("r+") as file:
-            file.write("".join(f"{address:15} {each}\n" for each, address in self._addresses.items()))
-        return self._addresses[name]
+    def add(self, name: str, volumes: Sequence[Volume] = (), *, uses_loopback: bool = False) -> Host:
+        """Boot a host at the next address. With `uses_loopback`, it shares this machine's network instead."""
+        command = [*_enter_new_cgroups(self._stack), "setpriv", "--pdeathsig=KILL"]
+        if not uses_loopback:
+            command += ["nsenter", f"--target={self._bridge.pid}", "--net"]
+        # nspawn keeps its locks and mounts in /run.
+        command += ["unshare", "--mount", "sh", "-ec", 'mount -t tmpfs tmpfs /run; exec "$@"', "sh"]
+        command += ["systemd-nspawn", f"--directory={self._tree}", f"--machine={name}", "--volatile=overlay"]
+        command += ["--register=no", "--keep-unit", "--console=pipe", "--link-journal=no", "--resolv-conf=off"]
+        command += [] if uses_loopback else ["--network-bridge=br0", "--capability=all"]
+        command += [f"--bind{'-ro' * each.is_read_only}={each.source}:{each.target}:norbind" for each in volumes]
+        # nspawn's system call filter would hide Landlock, which a real machine has.
+        variables = {"PATH": SYSTEM_PATH, "SYSTEMD_SECCOMP": "0"}
+        with (log := self.directory / f"{name}.log").open("wb") as output:
+            command += ["sh", "-ec", _BOOT]
+            process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        self._stack.enter_context(process)
+        self._stack.callback(process.terminate)
 
-    def add(self, name: str, volumes: Sequence[Volume] = (), *, systemd: bool = False, online: bool = False) -> Host:
-        """Create a host. An `online` one uses this machine's network instead of the subnet."""
-        stack = self._stack.enter_context(ExitStack())
-        shared = {ROOT, Path(sys.prefix), Path(sys.base_prefix), cache_directory()} - {Path("/usr"), Path("/usr/local")}
-        shared = {path for path in shared | {path.resolve() for path in shared} if path.exists()}
-        mounts = [*(Volume(path, str(path), not online) for path in sorted(shared)), *volumes]
-        script = [_CREATE_ROOT, "rm -f root/etc/hosts root/etc/resolv.conf"]
-        if online:
-            script.append("cp /etc/hosts /etc/resolv.conf root/etc")
-        else:
-            mounts.append(Volume(self.directory / "hosts", "/etc/hosts", True))
-        for mount in mounts:
-            inside, parents = ["chroot", "root"], list(map(str, Path(mount.target).parents))
-            create = ["mkdir", "-p"] if mount.source.is_dir() else ["touch"]
-            steps = [["mkdir", "-p", parents[0]], ["chmod", "o+x", *parents], [*create, mount.target]]
-            script += [shlex.join(inside + step) for step in steps]
-        for mount in mounts:
-            options = "bind,ro" if mount.is_read_only else "bind"
-            script.append(shlex.join(["mount", "-o", options, str(mount.source), f"root{mount.target}"]))
-        script.append(f"hostname {name}; cd root; pivot_root . mnt; umount -l /mnt; cd /")
-        script.append(_BOOT_SYSTEMD if systemd else "echo ready; exec env --ignore-signal=CHLD cat")
-        unshare = ["setpriv", "--pdeathsig=KILL", "unshare", "-muipC" if online else "-muipCn", "--kill-child"]
-        holder = self._hold(stack, [*(_enter_new_cgroup(stack) if systemd else []), *unshare], "\n".join(script))
-        (first,) = psutil.Process(holder.pid).children()
-        stack.callback(_kill, first)
-        host = Host(name, first, self.directory / f"{name}.log", stack)
-        if not online:
-            address = self._addresses.get(name) or self.allocate(name)
-            # A replacement keeps the hardware address, which its peers have cached.
-            peer = f"name eth0 address 02:00:00:00:00:{int(address.rpartition('.')[2]):02x} netns {first.pid}"
-            command = f"nsenter -t{self._bridge} -n ip link add v{first.pid} up master br0 type veth peer {peer}"
-            subprocess.run(command.split(), check=True)
-            host.run(f"ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0")
+        def find_init() -> int | None:
+            assert process.poll() is None, log.read_text()
+            children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            return next(
+                (int(each) for each in children if os.path.exists(f"/proc/{each}/root/run/systemd/units")), None
+            )
+
+        init_id = wait_until(find_init, f"{name} boots")
+        self._stack.callback(os.kill, init_id, signal.SIGKILL)
+        host = Host(name, init_id)
+        self._stack.callback(lambda: log.write_text(host.run("journalctl", None)))
+        host.wait_for("systemctl is-active multi-user.target")
+        if not uses_loopback:
+            host.run(f"ip link set host0 up; ip address add 10.0.0.{next(self._numbers)}/24 dev host0")
+            host.write("/etc/hosts", f"127.0.0.1 localhost {name}\n")
         return host
 
-    def request(self, name: str, port: int, path: str, body: str = "", token: str = "") -> tuple[int, str]:
-        """Send a GET, or a POST with a body, from the bridge. Return (status, text); status 0 is a network error."""
 
-        def send() -> tuple[int, str]:
-            with open(f"/proc/{self._bridge}/ns/net") as namespace:
-                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-            headers: Mapping[str, str] = {"Authorization": f"Bearer {token}"} if token else {}
-            try:
-                with closing(http.client.HTTPConnection(self._addresses[name], port, timeout=WAIT_S)) as connection:
-                    connection.request("POST" if body else "GET", path, body or None, headers)
-                    with connection.getresponse() as response:
-                        return response.status, response.read().decode()
-            except OSError as error:
-                return 0, str(error)
-
-        with ThreadPoolExecutor(1) as thread:  # setns affects only the calling thread.
-            return thread.submit(send).result()
-
-    def _hold(self, stack: ExitStack, prefix: list[str], script: str) -> subprocess.Popen[bytes]:
-        scratch = self.directory / "mount"
-        scratch.mkdir(exist_ok=True)
-        command, pipe = [*prefix, "sh", "-ec", script], subprocess.PIPE
-        process = subprocess.Popen(command, cwd=scratch, env={"PATH": SYSTEM_PATH}, stdin=pipe, stdout=pipe)
-        stack.enter_context(process)
-        assert process.stdout is not None
-        assert process.stdout.readline() == b"ready\n", "cannot set up the namespaces; see standard error"
-        return process
-
-
-def _kill(process: psutil.Process) -> None:
-    with suppress(psutil.NoSuchProcess):
-        process.kill()
-
-
-def _enter_new_cgroup(stack: ExitStack) -> list[str]:
-    """Return a command prefix that enters a new child of this process's cgroup, which systemd may then manage."""
-    try:
-        mount = next(each.mountpoint for each in psutil.disk_partitions(all=True) if each.fstype == "cgroup2")
-        own = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
-        group = tempfile.mkdtemp(prefix="fleet-test-", dir=mount + own)
-    except (StopIteration, OSError):
-        pytest.skip("systemd needs a writable cgroup2 hierarchy")
-    stack.callback(subprocess.run, ["find", group, "-type", "d", "-delete"])
-    Path(group).chmod(0o755)
-    return ["sh", "-ec", 'echo $$ > "$0/cgroup.procs"; exec "$@"', group]
+def _enter_new_cgroups(stack: ExitStack) -> list[str]:
+    """Return a command prefix that enters a new cgroup in each hierarchy, for the machine's systemd to manage."""
+    name, groups = f"fleet-test-{uuid.uuid4().hex[:8]}", []
+    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    for mount in psutil.disk_partitions(all=True):
+        if mount.fstype.startswith("cgroup"):
+            # In version 2, a group with processes cannot give controllers to its children, so start from the root.
+            path = next((own[each] for each in own if each.partition(",")[0] in mount.opts.split(",")), "")
+            (group := Path(mount.mountpoint + path, name)).mkdir()
+            stack.callback(subprocess.run, ["find", group, "-type", "d", "-delete"], check=True)
+            for file in ("cpuset.cpus", "cpuset.mems"):
+                if mount.fstype == "cgroup" and (group / file).exists():
+                    (group / file).write_text((group.parent / file).read_text())
+            if (group / "cpu.shares").exists():  # By default, the whole machine would get the share of one process.
+                (group / "cpu.shares").write_text("6144")
+            groups.append(group)
+    return ["sh", "-ec", 'for each in $0; do echo $$ > $each/cgroup.procs; done; exec "$@"', " ".join(map(str, groups))]

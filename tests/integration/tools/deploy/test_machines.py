@@ -1,129 +1,161 @@
-"""Run the shell blocks of the operator's guide on machines that boot a real systemd."""
+"""Run the shell blocks of the operator's guide on Debian machines, with their own systemd, ssh and sudo."""
 
 from __future__ import annotations
 
 import json
-import os
 import re
-import shlex
-import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import count
 from pathlib import Path
 
 import pytest
 
-from tests.integration.tools.deploy.hosts import BOOT_S, SYSTEM_PATH, Host, Network, Volume
-from tests.integration.tools.deploy.image import DEPLOY
+from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, Volume, checkout, debian_tree
+from tests.integration.tools.deploy.sandbox import APP, PUBLIC_ADDRESS, Gateway, check_sandbox, serve_public_page
 from tests.support.samples import block
-from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-pytestmark = [
-    pytest.mark.full,
-    pytest.mark.timeout(10 * WAIT_S),
-    pytest.mark.skipif(not Path("/lib/systemd/systemd").exists(), reason="systemd is not installed"),
-]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
+
 INSTALL = "fleet/tools/deploy/systemd/install"
+_PREPARE = """
+# A real machine has nothing mounted over /proc. After the boot, nothing here writes to it.
+while mount=$(findmnt -nlo target | grep ^/proc/ | head -1); [ "$mount" ]; do umount -l $mount; done
+useradd -m -g users operator
+echo 'operator ALL=NOPASSWD: ALL' > /etc/sudoers.d/operator
+install -D /dev/stdin -m 644 ~operator/.ssh/authorized_keys <<< '{key}'
+rm -f /run/nologin; systemctl start ssh
+"""
+_DELEGATE_V1 = """
+# systemd gives an account its controllers only in cgroup v2.
+[Service]
+ExecStartPre=+bash -c 'cd /sys/fs/cgroup; chown fleet-worker freezer cpuacct cpu $$(ls -d {memory,pids,cpu}/*/%n)'
+"""
 
 
 class Site:
-    """Four machines and a workstation. `ssh` enters a machine's namespaces, where the user is already root."""
+    """Four machines and a workstation, which has the checkout."""
 
     def __init__(self, network: Network) -> None:
-        # The machines cannot reach a package index, so they share the environment that an online host installs.
-        (releases := network.directory / "releases").mkdir()
-        volumes = [Volume(releases, "/opt/fleet-coordinator/releases")]
-        online = network.add("online", volumes, online=True)
-        online.environment = {**os.environ, "PATH": SYSTEM_PATH, "PYTHON": "", "PYTHONPATH": ""}
-        online.run([str(DEPLOY / "systemd" / "install")])
-        self.machines = [network.add(f"machine{number}", volumes, systemd=True) for number in (1, 2, 3, 4)]
+        (downloads := debian_tree() / "uv").mkdir(exist_ok=True)
+        self.machines = [network.add(f"machine{n}", [Volume(downloads, "/root/.cache/uv")]) for n in (1, 2, 3, 4)]
+        self.workstation = network.add("workstation", checkout())
+        self.workstation.directory = str(ROOT)
+        self.workstation.environment["PATH"] = f"{Path(sys.executable).parent}:{SYSTEM_PATH}"
+        self.workstation.environment["CLUSTER_CONFIG"] = "/root/prod/cluster.toml"
+        self.workstation.write("/root/.ssh/config", "User operator\nStrictHostKeyChecking accept-new\nLogLevel ERROR\n")
+        key = self.run("ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
         for machine in self.machines:
-            machine.run("mkdir /home/operator; ln -sf /usr/bin/env /usr/bin/sudo")
+            machine.run(_PREPARE.format(key=key))
             machine.directory = "/home/operator"
-        self._workstation = network.add("workstation")
-        self._home = network.directory
+        self.messages = count(1)
 
     def run(self, script: str) -> str:
-        """Run a script on the workstation, in the checkout, and return its output."""
-        cases = "".join(
-            f'10.0.0.{number}) {shlex.join(machine.prefix)} sh -c "${{*:2}}";; '
-            for number, machine in enumerate(self.machines, 1)
-        )
-        ssh = f'ssh() {{ [ "$1" != -t ] || shift; case $1 in {cases} *) false;; esac; }}\n'
-        variables = {"HOME": str(self._home), "PATH": f"{Path(sys.executable).parent}:{SYSTEM_PATH}"}
-        variables |= {"PYTHONPATH": str(ROOT), "CLUSTER_CONFIG": str(self._home / "prod" / "cluster.toml")}
-        enter = ["nsenter", f"--net={self._workstation.root.parent}/ns/net"]
-        command = [*enter, "bash", "-eo", "pipefail", "-c", ssh + script]
-        try:
-            return subprocess.check_output(command, cwd=ROOT, env=variables, input="", text=True, timeout=BOOT_S)
-        except subprocess.SubprocessError as error:
-            logs = "".join(machine.run("journalctl -n 25", None) for machine in self.machines)
-            pytest.fail(f"{script}\n{getattr(error, 'output', '')}\n{logs}", pytrace=False)
+        """Run a script on the workstation, and return its output."""
+        return self.workstation.run(script, timeout_s=INSTALL_S)
 
-    def chat(self) -> str:
-        """Send ann's next message, and return the reply."""
-        return self.run("""clusterctl tasks submit chat --user ann --args '{"message": "again"}' --wait""")
+    @contextmanager
+    def online(self) -> Iterator[None]:
+        """Let the machines reach the package index."""
+        with ExitStack() as stack:
+            for machine in self.machines:
+                stack.enter_context(machine.online())
+            yield
+
+    def check_chat(self) -> None:
+        """Check that a task runs, and that its user's history is complete."""
+        reply = self.run("""clusterctl tasks submit chat --user ann --args '{"message": "again"}' --wait""")
+        assert f"Message {next(self.messages)}" in reply
 
 
 def process_ids(machine: Host) -> list[str]:
     return machine.run("systemctl show --value -p MainPID fleet-master fleet-worker").split()
 
 
-@pytest.mark.parametrize("times", [1, pytest.param(2, marks=pytest.mark.campaign)])
-def test_the_guide_builds_and_repairs_a_cluster(network: Network, times: int) -> None:
-    """Three commands per machine give a secure cluster, which then grows and survives the runbooks."""
-    site = Site(network)
-    first = site.machines[0]
-    walk_through = block("deploy/machines.md", "Three machines")
+@pytest.fixture(scope="module")
+def site(network: Network) -> Site:
+    """A cluster from the guide's walk-through, which has been run twice."""
+    site, walk_through = Site(network), block("deploy/machines.md", "Three machines")
     assert len(re.findall(r"\bssh\b", walk_through)) <= 3
-    for number in range(1, times + 1):
-        assert f"Message {number}" in site.run(walk_through)
-        assert "<server " in site.run(block("deploy/proxy.md", "IIS"))
+    with site.online():
+        for _ in range(2):
+            assert f"Message {next(site.messages)}" in site.run(walk_through)
+    return site
+
+
+def test_the_guide_builds_a_secure_cluster(site: Site) -> None:
+    """The services start at boot, and each account reads only its own keys."""
+    first = site.machines[0]
     assert json.loads(site.run("clusterctl status -o json"))["settings"]["replicas"] == 3
     site.run("clusterctl doctor")
-    assert network.request("machine2", 7501, "/v1/tasks")[0] == 401
+    assert "<server " in site.run(block("deploy/proxy.md", "IIS"))
+    assert site.run("curl -so /dev/null -w '%{http_code}' 10.0.0.2:7501/v1/tasks") == "401"
     assert first.run("systemctl is-enabled fleet-master fleet-worker").split() == ["enabled"] * 2
     assert not first.run("find /var/lib/fleet-* /etc/fleet-coordinator 10.0.0.1 -name 'operator-*'")
-    as_worker = "setpriv --reuid fleet-worker --regid fleet-worker --init-groups"
-    assert "denied" in first.run(f"{as_worker} cat /var/lib/fleet-master/certificates/authority.key", 1)
+    assert "denied" in first.run("sudo -u fleet-worker cat /var/lib/fleet-master/certificates/authority.key", 1)
 
-    running = process_ids(first)
-    first.run(f"kill -KILL {running[1]}")
-    wait_until(lambda: process_ids(first)[1] not in ("0", running[1]), "systemd restarts the worker", BOOT_S)
-    for _ in range(times):
+
+def test_the_restart_loop_applies_an_app_with_a_sandbox(site: Site) -> None:
+    """Every daemon restarts and keeps its state. Programs then run under the unit's restrictions."""
+    for machine in site.machines[:3]:
+        machine.write("/opt/fleet-coordinator/app/my_agent.py", APP.read_text())
+        machine.run("sed -i s/worker_agent.examples.agent:/my_agent:/ /etc/fleet-coordinator/cluster.toml")
+        machine.run("echo CLUSTER__SANDBOX__MEMORY_BYTES_MAX=$((1 << 30)) >> /etc/fleet-coordinator/worker.env")
+        machine.run(f"ip route add {PUBLIC_ADDRESS} via 10.0.0.5")
+        if Path("/sys/fs/cgroup/memory").exists():
+            machine.write("/etc/systemd/system/fleet-worker.service.d/cgroups.conf", _DELEGATE_V1)
+            machine.run("systemctl daemon-reload")
+    serve_public_page(site.workstation)
+    before = {machine: set(process_ids(machine)) for machine in site.machines[:3]}
+    site.run(block("deploy/machines.md", "Upgrade"))
+    assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
+    site.check_chat()
+    gateway = Gateway(site.workstation, "http://10.0.0.1:7501", site.run("clusterctl tokens create website"))
+    keys = [f"/var/lib/fleet-worker/certificates/worker-w{number}.key" for number in (1, 2, 3)]
+    urls = ["http://10.0.0.1:7201/health", "http://127.0.0.1:7201/health"]
+    site.machines[0].run(f"test -r {keys[0]}; curl -f {' '.join(urls)}")
+    check_sandbox(gateway, keys, urls)
+    assert "approximate" not in site.run("clusterctl status")
+
+
+def test_the_runbooks_repair_the_cluster(site: Site) -> None:
+    """The user's state outlasts the loss of a process, a master's data, a machine and the quorum."""
+    first = site.machines[0]
+    worker = process_ids(first)[1]
+    first.run("systemctl kill --signal=KILL --kill-whom=main fleet-worker")
+    first.wait_for(f"systemctl show --value -p MainPID fleet-worker | grep -vxE '0|{worker}'")
+    for _ in range(2):
         site.run(block("operate/recovery.md", "A master lost its data"))
     # "A machine is lost"
     site.machines[2].run(f"systemctl stop fleet-worker fleet-master; rm -r /var/lib/fleet-*; {INSTALL} 10.0.0.3")
-    site.run("until clusterctl masters list | grep learner; do :; done; clusterctl masters replace m3; clusterctl wait")
-    assert f"Message {times + 1}" in site.chat()
+    site.workstation.wait_for("clusterctl masters list | grep learner")
+    site.run("clusterctl masters replace m3; clusterctl wait")
+    site.check_chat()
 
     site.run("clusterctl backup create ~/prod/state.backup")
-    for _ in range(times):
+    for _ in range(2):
         site.run(block("operate/recovery.md", "Quorum is lost"))
-    assert f"Message {times + 2}" in site.chat()
+    site.check_chat()
 
-    for _ in range(times):
-        site.run(block("deploy/machines.md", "Add a worker"))
-        wait_until(lambda: network.request("machine4", 7401, "/health/ready")[0] == 200, "w4 is ready", BOOT_S)
+
+def test_a_worker_joins(site: Site) -> None:
+    """With a wrong token, the installer reports that the service did not start."""
     fourth = site.machines[3]
+    with site.online():
+        for _ in range(2):
+            site.run(block("deploy/machines.md", "Add a worker"))
+            fourth.wait_for("curl -f localhost:7401/health/ready")
     fourth.run("systemctl stop fleet-worker")
     assert "did not start" in fourth.run(f"{INSTALL} --id w4 --join 10.0.0.1:7201 --token invalid", 1)
 
-    # Neither a reload, a repeated installation nor another machine's bundle disturbs the services.
+
+def test_repeating_the_installer_disturbs_nothing(site: Site) -> None:
+    """Neither does a reload, or another machine's bundle."""
+    first = site.machines[0]
     running = process_ids(first)
     first.run(f"systemctl reload fleet-master fleet-worker; {INSTALL} 10.0.0.1; {INSTALL}")
     site.run("tar -C ~/prod/machines -c 10.0.0.2 | ssh 10.0.0.1 tar -x")
     assert "already has master m1" in first.run(f"{INSTALL} 10.0.0.2", 1)
     assert process_ids(first) == running
-
-
-@pytest.mark.campaign
-def test_the_upgrade_loop_restarts_every_daemon(network: Network) -> None:
-    """The user's state outlasts two rounds."""
-    site = Site(network)
-    site.run(block("deploy/machines.md", "Three machines"))
-    for number in (2, 3):
-        before = {machine: set(process_ids(machine)) for machine in site.machines[:3]}
-        site.run(block("deploy/machines.md", "Upgrade"))
-        assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
-        assert f"Message {number}" in site.chat()

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 from collections.abc import Iterator
-from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import pytest
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
-from tests.integration.tools.deploy.hosts import SYSTEM_PATH, Host, Network, Volume
+from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, Volume, checkout
 from tests.integration.tools.docs.reader import EXAMPLE_APP
 from tests.support.cluster import Cluster
 from tests.support.samples import block
@@ -25,30 +24,15 @@ from tests.support.servers.proxies import TRAEFIK
 from tests.support.terminal import Terminal, search_path
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = [
-    pytest.mark.campaign,
-    pytest.mark.skipif(
-        not (shutil.which("apt-get") and Path("/lib/systemd/systemd").exists()), reason="needs apt and systemd"
-    ),
-]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(INSTALL_S)]
 twice = pytest.mark.usefixtures("repetition")
 
-DOWNLOAD = """
-apt-get -qq update
-apt-get -qq install --download-only --no-install-recommends -o Dir::Cache::archives=/packages \
-    age cron haproxy nginx openssh-client sudo
-"""
-INSTALL = """
-printf '#!/bin/sh\\nexit 101\\n' > /usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d  # Start no service.
-dpkg --unpack --force-depends /packages/*.deb; dpkg --configure --pending
-"""
 SETTINGS = """
 export CLUSTER__PLACEMENT__SHARDS=4 CLUSTER__WORKER__GATEWAY_TLS=true CLUSTER__PROVISIONER__APP=my_agent:app
 export CLUSTER__SCALING__POOLS__GPT__INSTANCES_MIN=2
 """
 PREPARE = """
 rm /etc/nginx/sites-enabled/default
-touch /dev/log; cp /lib/systemd/system/haproxy.service /etc/systemd/system; systemctl daemon-reload
 useradd -m fleet-app
 echo 'Defaults env_keep += PYTHONPYCACHEPREFIX' > /etc/sudoers.d/bytecode
 mkdir ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519
@@ -77,27 +61,11 @@ def repetition() -> None:
 
 
 @pytest.fixture(scope="module")
-def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
-    with ExitStack() as stack:
-        yield Network(tmp_path_factory.mktemp("network"), stack)
-
-
-@pytest.fixture(scope="module")
-def packages(network: Network) -> Volume:
-    (volume := Volume(network.directory / "packages", "/packages")).source.mkdir()
-    online = network.add("online", [volume], online=True)
-    online.environment = {**os.environ, "PATH": SYSTEM_PATH}
-    online.run(DOWNLOAD)
-    return volume
-
-
-@pytest.fixture(scope="module")
-def operator(network: Network, packages: Volume) -> Iterator[Terminal]:
+def operator(network: Network) -> Iterator[Terminal]:
     """A terminal on 10.0.0.1, where the samples have started the master of `prod` for the second time."""
     start = block("deploy/configuration.md", "Without a file")
     channels = re.sub(r"(TOKEN|INTEGRATION|API)_", r"\1", block("operate/alerts.md", "Get alerted"))
-    host = network.add("machine", [packages], systemd=True)
-    host.run(INSTALL)
+    host = network.add("machine", checkout())
     master = log_in(host, SETTINGS)
     terminal = log_in(host, SETTINGS + "".join(re.findall(r"export .*\n", start)))
     terminal.run(PREPARE)
@@ -117,7 +85,7 @@ def operator(network: Network, packages: Volume) -> Iterator[Terminal]:
 
 @pytest.fixture(scope="module")
 def new_machine(network: Network, operator: Terminal) -> Terminal:
-    return log_in(network.add("new"))
+    return log_in(network.add("new", checkout()))
 
 
 def test_the_master_has_the_alert_channels(operator: Terminal) -> None:
@@ -206,14 +174,11 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield running
 
 
-def test_importing_jobs(
-    cluster: LocalCluster, network: Network, packages: Volume, kubernetes_api: KubernetesApi
-) -> None:
+def test_importing_jobs(cluster: LocalCluster, network: Network, kubernetes_api: KubernetesApi) -> None:
     """The cluster accepts the jobs of a real crontab and API server."""
     shared = [Volume(each, str(each)) for each in (cluster.directory, kubernetes_api.kubeconfig.parent)]
     variables = f"CLUSTER_CONFIG={cluster.config_path} KUBECONFIG={kubernetes_api.kubeconfig}"
-    host = network.add("workstation", [packages, *shared], online=True)
-    host.run(INSTALL)
+    host = network.add("workstation", [*checkout(), *shared], uses_loopback=True)
     terminal = log_in(host, f"export {variables} PATH={require_program(KUBECTL).parent}:$PATH")
     terminal.run("""
         echo '0 4 * * * echo rotate' | crontab -

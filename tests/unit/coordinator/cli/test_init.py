@@ -1,5 +1,6 @@
 """`clusterctl init`, and the deployment files that can be checked without running them."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -8,8 +9,9 @@ import yaml
 
 from coordinator.cli.main import run
 from coordinator.common.config.loader import load
-from tests.integration.tools.deploy.image import DEPLOY, image_variables
+from tools.dev.environment import ROOT
 
+DEPLOY = ROOT / "tools" / "deploy"
 COMPOSE_CONFIG = DEPLOY / "compose" / "cluster.toml"
 
 
@@ -72,7 +74,7 @@ def test_a_lost_volume_never_creates_a_second_ca(tmp_path: Path) -> None:
 @pytest.mark.parametrize("dockerfile", ["Dockerfile", "Dockerfile.windows"])
 def test_the_variables_of_an_image_are_valid(dockerfile: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """With them, the Compose stack's configuration has fixed ports and production durability."""
-    for name, value in image_variables(dockerfile).items():
+    for name, value in re.findall(r"(CLUSTER__\w+)=(\S+)", (DEPLOY / "docker" / dockerfile).read_text()):
         monkeypatch.setenv(name, value)
     config = load(COMPOSE_CONFIG)
     assert (config.placement.replicas, config.state.min_in_sync) == (3, 2)

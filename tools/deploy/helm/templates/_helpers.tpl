@@ -17,6 +17,10 @@ labels: {{- include "fleet.labels" . | nindent 2 }}
 {{- $own := ternary $values.masters $values.workers $isMaster -}}
 automountServiceAccountToken: {{ $isMaster }}
 enableServiceLinks: false
+{{- if and $values.sandbox.allowed (not $isMaster) }}
+# Kubernetes unmasks /proc only for a pod with its own user namespace.
+hostUsers: false
+{{- end }}
 # The pause container then reaps the orphaned children of tasks.
 shareProcessNamespace: true
 # Tasks and shutdown hooks each get the grace period. The rest covers preStop and the handoff.
@@ -33,6 +37,7 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
+{{/* It ends inside securityContext, which "fleet.sandbox" may continue. */}}
 {{- define "fleet.container" -}}
 {{- $values := (first .).Values }}
 {{- $own := ternary $values.masters $values.workers (eq (last .) "master") -}}
@@ -44,6 +49,14 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+{{- end }}
+
+{{- define "fleet.sandbox" -}}
+{{- if .Values.sandbox.allowed -}}
+procMount: Unmasked
+seccompProfile: {{ toJson .Values.sandbox.seccompProfile }}
+appArmorProfile: {{ toJson .Values.sandbox.appArmorProfile }}
+{{- end }}
 {{- end }}
 
 {{/* Takes the readiness path. Liveness does not use /health, which fails on every master when quorum is lost. */}}

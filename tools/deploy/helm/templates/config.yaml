@@ -9,6 +9,9 @@
 {{- if lt (int .Values.workers.replicas) (int .Values.shardReplicas) }}
 {{- fail (printf "workers.replicas is %v; use at least shardReplicas" .Values.workers.replicas) }}
 {{- end }}
+{{- if and .Values.sandbox.allowed (semverCompare "<1.33.0-0" .Capabilities.KubeVersion.Version) }}
+{{- fail (printf "the sandbox needs Kubernetes 1.33, not %v; set sandbox.allowed=false" .Capabilities.KubeVersion.Version) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "fleet.metadata" (list $ "config") | nindent 2 }}

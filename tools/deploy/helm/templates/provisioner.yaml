@@ -13,6 +13,7 @@ template:
     containers:
       - name: worker
         {{- include "fleet.container" $instance | nindent 8 }}
+          {{- include "fleet.sandbox" $ | nindent 10 }}
         {{- include "fleet.worker" . | nindent 8 }}
         env:
           - {name: WORKER_AGENT_DIR, value: /data/instance}

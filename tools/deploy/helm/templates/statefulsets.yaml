@@ -69,6 +69,7 @@ spec:
             - {name: http, containerPort: 7201}
           {{- include "fleet.probes" "/health" | nindent 10 }}
           {{- else }}
+            {{- include "fleet.sandbox" $ | nindent 12 }}
           {{- include "fleet.worker" . | nindent 10 }}
           {{- end }}
           env:
@@ -78,6 +79,7 @@ spec:
             - {name: CLUSTER__STATE__MIN_IN_SYNC, value: {{ quote $.Values.minInSync }}}
             - {name: CLUSTER__WORKER__APP, value: {{ quote $.Values.app }}}
             - {name: CLUSTER__WORKER__STOP_GRACE_S, value: {{ quote $.Values.stopGraceSeconds }}}
+            - {name: CLUSTER__SANDBOX__MEMORY_BYTES_MAX, value: {{ int64 $.Values.sandbox.memoryBytesMax | quote }}}
             - {name: CLUSTER__PROVISIONER__KIND, value: kubernetes}
             - {name: CLUSTER__PROVISIONER__POD_TEMPLATE, value: {{ $.Release.Name }}-instance}
             {{- if eq $role "master" }}
