@@ -3,7 +3,8 @@
 The default tier needs only Python. --all adds the tests marked `full`: real servers, the browser, tests that need root,
 and more faults and seeds. Other arguments go to a single pytest process and select within the tier:
 `tools/test -k planner`, `tools/test --all tests/integration/coordinator/ui`. `-m campaign`, `-m models`,
-`-m release` and `-m windows` select the tests outside both tiers. See tests/README.md.
+`-m release` and `-m windows` select the tests outside both tiers, and `-m behaviour` implies --all.
+See tests/README.md.
 """
 
 from __future__ import annotations
@@ -92,7 +93,8 @@ def main(arguments: list[str]) -> int:
 
 def selection(markers: str, is_full: bool) -> str:
     """Return pytest's marker expression. It excludes the slow tiers, except those that `markers` asks for."""
-    wanted = {"full", "campaign", "models", "release"}.intersection(re.findall(r"(?<!not )\b\w+", markers))
+    names = re.findall(r"(?<!not )\b\w+", markers)
+    wanted = {"behaviour", "full", "campaign", "models", "release"}.intersection(names)
     excluded = [name for name in ("campaign", "models", "release") if name not in wanted]
     if not is_full and not wanted:
         excluded.append("full")

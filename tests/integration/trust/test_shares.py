@@ -46,6 +46,7 @@ def submit_when_there_is_room(client: ClusterClient, name: str, user: str, numbe
     return accepted[0]
 
 
+@pytest.mark.behaviour
 def test_a_user_with_a_full_share_is_refused(client: ClusterClient) -> None:
     """Another user is admitted."""
     arguments = {"rows": [], "text": "x" * 400_000}
@@ -56,6 +57,7 @@ def test_a_user_with_a_full_share_is_refused(client: ClusterClient) -> None:
     assert client.tasks.submit("process_id", arguments, user="ann").result(timeout_s=WAIT_S)
 
 
+@pytest.mark.behaviour
 def test_waiting_and_running_tasks_count_until_they_end(client: ClusterClient) -> None:
     """They are more than the pool has slots, so some are running and the others wait."""
     submit = partial(client.tasks.submit, "occupy", {"text": "x" * 70_000}, user="occupier", priority="P6")
@@ -69,6 +71,7 @@ def test_waiting_and_running_tasks_count_until_they_end(client: ClusterClient) -
     submit().cancel()
 
 
+@pytest.mark.behaviour
 def test_arguments_with_very_many_items_are_decoded_in_another_process(client: ClusterClient) -> None:
     """The move does not use up an attempt."""
     shared = client.tasks.submit("process_id", {"rows": []}, user="ann").result(timeout_s=WAIT_S)
@@ -76,6 +79,7 @@ def test_arguments_with_very_many_items_are_decoded_in_another_process(client: C
     assert large.result(timeout_s=WAIT_S) != shared
 
 
+@pytest.mark.behaviour
 def test_state_with_very_many_items_is_decoded_in_another_process(client: ClusterClient) -> None:
     """The move repeats neither a step nor output, and does not use up an attempt."""
     client.state.put("cat", "rows", b"[" + b"1," * 599_999 + b"1]")
@@ -85,6 +89,7 @@ def test_state_with_very_many_items_is_decoded_in_another_process(client: Cluste
     assert first != last
 
 
+@pytest.mark.behaviour
 def test_the_error_of_a_batch_reaches_only_the_user_who_caused_it(client: ClusterClient) -> None:
     """The other item succeeds in its only attempt."""
     bad = client.tasks.submit("parse", {"text": "secret"}, user="bob", attempts_max=1)
@@ -94,6 +99,7 @@ def test_the_error_of_a_batch_reaches_only_the_user_who_caused_it(client: Cluste
         bad.result(timeout_s=WAIT_S)
 
 
+@pytest.mark.behaviour
 def test_a_schedule_that_would_exceed_the_user_s_rate_is_refused(client: ClusterClient, tmp_path: Path) -> None:
     """A client, a handler and an import get the same error, and change nothing."""
     for name in "abc":
@@ -113,6 +119,7 @@ def test_a_schedule_that_would_exceed_the_user_s_rate_is_refused(client: Cluster
     assert [each.every_s for each in client.schedules.list(user="busy")] == [None] * 4
 
 
+@pytest.mark.behaviour
 def test_a_flood_of_finished_tasks_pushes_out_only_its_own(client: ClusterClient) -> None:
     """The other user's result is older than all of them."""
     kept = client.tasks.submit("left", {"number": 1}, user="ann")
@@ -133,6 +140,7 @@ def test_a_flood_of_finished_tasks_pushes_out_only_its_own(client: ClusterClient
     assert kept.result(timeout_s=WAIT_S) == 2
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize("pipeline", ["serial_stage", "delayed_stage"])
 def test_one_user_s_stuck_items_leave_a_later_stage_open(client: ClusterClient, pipeline: str) -> None:
     """They are more than the stage's buffer holds."""
@@ -146,6 +154,7 @@ def test_one_user_s_stuck_items_leave_a_later_stage_open(client: ClusterClient, 
         each.cancel()
 
 
+@pytest.mark.behaviour
 def test_pipelines_whose_buffers_form_a_cycle_finish(client: ClusterClient) -> None:
     """Two cross the same pools in opposite directions, and one calls itself."""
     crossing = [submit_when_there_is_room(client, name, f"u{n}") for n in range(4) for name in ("there", "back")]
@@ -153,6 +162,7 @@ def test_pipelines_whose_buffers_form_a_cycle_finish(client: ClusterClient) -> N
     assert [each.result(timeout_s=WAIT_S) for each in crossing + recursive] == [4] * 8 + [1] * 4
 
 
+@pytest.mark.behaviour
 def test_a_queue_that_is_full_of_first_stages_admits_later_ones(client: ClusterClient) -> None:
     """Otherwise back pressure would stop the only stage that can drain it."""
     outcomes = client.tasks.submit_many(

@@ -77,6 +77,7 @@ def service(client: ClusterClient) -> str:
     return client.tokens.create("website")
 
 
+@pytest.mark.behaviour
 def test_a_user_token_cannot_learn_of_another_users_task(call: Gateway, client: ClusterClient, service: str) -> None:
     """Every route answers as it does for an unknown id, whether the task is waiting or finished."""
     ann, bob = mint_user_token(service, "ann"), mint_user_token(service, "bob")
@@ -96,6 +97,7 @@ def test_a_user_token_cannot_learn_of_another_users_task(call: Gateway, client: 
     call(bob, f"GET tasks/{finished['id']}/logs", 403)
 
 
+@pytest.mark.behaviour
 def test_a_user_token_cannot_exceed_its_scope(call: Gateway, service: str) -> None:
     """It cannot choose another user, a higher class, longer limits or a cross-user task, or create tokens."""
     ann = call(service, "POST tokens?user=ann")["token"]
@@ -107,6 +109,7 @@ def test_a_user_token_cannot_exceed_its_scope(call: Gateway, service: str) -> No
     assert call(listed, f"POST tasks/broadcast?{WAIT}", body={"user": "bob"})["result"] == "bob"
 
 
+@pytest.mark.behaviour
 def test_a_service_token_cannot_exceed_its_tasks_and_class(
     cluster: LocalCluster, call: Gateway, client: ClusterClient
 ) -> None:
@@ -132,6 +135,7 @@ def test_a_service_token_cannot_exceed_its_tasks_and_class(
         call(token, f"POST tokens?user=ann&{query}", 403)
 
 
+@pytest.mark.behaviour
 def test_a_service_token_cannot_escape_quotas(call: Gateway, client: ClusterClient, service: str) -> None:
     """It must name a user, whose submission quota covers HTTP and gRPC together."""
     assert "--allow-no-user" in call(service, "POST tasks/whoami", 403)["message"]
@@ -144,6 +148,7 @@ def test_a_service_token_cannot_escape_quotas(call: Gateway, client: ClusterClie
         client.tasks.submit("whoami", user="eve")
 
 
+@pytest.mark.behaviour
 def test_revocation_ends_the_streams_of_user_tokens(call: Gateway, client: ClusterClient) -> None:
     """Revoking a service token revokes the tokens that it has signed."""
     ann = mint_user_token(client.tokens.create(name := unique_name("short")), "ann")
@@ -154,6 +159,7 @@ def test_revocation_ends_the_streams_of_user_tokens(call: Gateway, client: Clust
     call(ann, f"GET tasks/{task_id}", 401)
 
 
+@pytest.mark.behaviour
 def test_callers_that_share_a_batch_keep_their_own_authority(call: Gateway, service: str) -> None:
     """Concurrent waits for one task, and concurrent submissions, are decided one by one."""
     ann, bob = mint_user_token(service, "ann"), mint_user_token(service, "bob")
@@ -164,6 +170,7 @@ def test_callers_that_share_a_batch_keep_their_own_authority(call: Gateway, serv
         list(threads.map(lambda case: call(*case), cases * 5))
 
 
+@pytest.mark.behaviour
 def test_only_listed_origins_may_call_from_a_browser(call: Gateway, service: str) -> None:
     """Preflights, errors and event streams carry the CORS headers."""
     preflight = call.send("", "OPTIONS tasks/whoami", Origin=ORIGIN, Access_Control_Request_Method="POST")
@@ -175,6 +182,7 @@ def test_only_listed_origins_may_call_from_a_browser(call: Gateway, service: str
     assert (other.status_code, other.headers.get("Access-Control-Allow-Origin")) == (403, None)
 
 
+@pytest.mark.behaviour
 def test_a_handler_cannot_reach_another_users_tasks(client: ClusterClient) -> None:
     """Having no user is no exception, on either side. Only `cross_user=True` is."""
     for user, other in (("ann", "bob"), ("ann", ""), ("", "bob")):
@@ -218,6 +226,7 @@ async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, serv
         assert [each.error.code for each in response.outcomes] == ["Forbidden"] * len(forged) + [""]
 
 
+@pytest.mark.behaviour
 def test_a_sign_in_link_works_once_and_only_on_the_dashboard(
     cluster: LocalCluster, call: Gateway, client: ClusterClient, service: str
 ) -> None:

@@ -13,6 +13,7 @@ from tools.dev.run_tests import selection
         ("not cpu_bound", False, "(not cpu_bound) and not campaign and not models and not release and not full"),
         ("not campaign", False, "(not campaign) and not campaign and not models and not release and not full"),
         ("full", False, "(full) and not campaign and not models and not release"),
+        ("behaviour", False, "(behaviour) and not campaign and not models and not release"),
         ("campaign", False, "(campaign) and not models and not release"),
         ("release", False, "(release) and not campaign and not models"),
     ],

@@ -16,6 +16,8 @@ from tests.support.app_cluster import app_cluster
 from tests.support.dashboard import Visitor
 from tests.support.waiting import WAIT_S, wait_until
 
+pytestmark = pytest.mark.behaviour
+
 PATHS = [page.path.format(id="x", job="x", time=1, index=1) for page in PAGES] + ["/tasks/x/output"]
 
 

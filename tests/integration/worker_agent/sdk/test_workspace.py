@@ -15,7 +15,7 @@ from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 MIB = 1 << 20
 

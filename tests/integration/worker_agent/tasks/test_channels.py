@@ -36,6 +36,8 @@ from tests.support.waiting import WAIT_S, wait_until
 from tests.support.webhooks import GoogleKey, Signed, sms, standard_request, twilio_request
 from tools.dev.conda_package import CondaPackage
 
+pytestmark = pytest.mark.behaviour
+
 full = pytest.mark.full
 MODELS = ["answer", "delegate", "echo", "flaky", "held", "talk"]
 NODE_CLIENT = "openai@6.49.0"

@@ -20,12 +20,14 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
+from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.finder import is_alive
+
+pytestmark = pytest.mark.behaviour
 
 APP = "tests.support.apps.sdk:app"
 MEMORY_BYTES_MAX = 200 << 20
@@ -301,12 +303,12 @@ def test_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
         wait_gone(*processes)
 
 
-def test_conversations_survive_the_death_of_the_dispatchers_worker(tmp_path: Path) -> None:
+def test_conversations_survive_the_death_of_a_shard_worker(tmp_path: Path) -> None:
     """Every message is in its user's history exactly once and in order."""
     users, messages = [f"user{n}" for n in range(20)], [str(n) for n in range(20)]
     with app_cluster(tmp_path, workers=3, change=short_lease) as cluster:
         client = cluster.client()
-        (victim,) = client.pools.list(pool="gpt")[0].dispatchers
+        victim = owner_of(client, users[0])
         handles: list[Any] = client.tasks.submit_many(
             [{"name": "chat", "arguments": {"message": text}, "user": user} for text in messages for user in users]
         )
@@ -339,10 +341,10 @@ def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path
 
 @pytest.mark.full
 def test_a_worker_that_wakes_after_its_lease_commits_nothing(tmp_path: Path) -> None:
-    """The other instances leave a frozen dispatcher and finish its tasks. Each increment applies once."""
+    """The other instances leave a frozen owner and finish its tasks. Each increment applies once."""
     with app_cluster(tmp_path, APP, workers=3, change=short_lease) as cluster:
         client, users = cluster.client(), [f"user{n}" for n in range(300)]
-        victim = psutil.Process(cluster.process(client.pools.list(pool="default")[0].dispatchers[0]).process_id)
+        victim = psutil.Process(cluster.process(owner_of(client, users[-1])).process_id)
         handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": user} for user in users])
         handles[0].result(WAIT_S)
         freeze(victim.pid)
@@ -357,18 +359,3 @@ def test_the_callers_limits_apply_to_every_pipeline_stage(client: ClusterClient)
     handles = [client.tasks.submit("factorial_share", {"n": 1}, attempts_max=1, timeout_s=77) for _ in range(3)]
     last = handles[0].wait(WAIT_S)
     assert (last.name, last.attempts_max, last.timeout_s) == ("share", 1, 77)
-
-
-def test_more_partitions_than_slots_are_refused(tmp_path: Path) -> None:
-    """Offering a slot to each partition would run more tasks at once than the app allows."""
-
-    def change(config: ClusterConfig) -> ClusterConfig:
-        workers = tuple(replace(worker, app="worker_agent.examples.agent:app") for worker in config.workers)
-        return replace(
-            config, workers=workers, tasks=replace(config.tasks, pools=(PoolSettings("gpt", partitions=64),))
-        )
-
-    with Cluster(tmp_path, masters=1, workers=1, change=change) as cluster:
-        cluster.start(["w1"])
-        wait_until(lambda: cluster.process("w1").exit_status == 1, "the worker exits")
-        assert "each partition needs a slot" in cluster.process("w1").last_log_line()

@@ -25,6 +25,8 @@ from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import eventually
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.behaviour
+
 Http = aiohttp.ClientSession
 MISSING = "/v1/tasks/default.0." + "0" * 24
 

@@ -75,17 +75,20 @@ def has_expired(handle: TaskHandle) -> bool:
     return False
 
 
+@pytest.mark.behaviour
 def test_concurrent_branches_get_their_own_results(client: ClusterClient) -> None:
     """The branches finish in one order and replay in another."""
     assert client.tasks.submit("branches").result(WAIT_S) == ["PAGE OF ANN", "PAGE OF BOB"]
 
 
+@pytest.mark.behaviour
 def test_a_caught_error_does_not_shift_later_steps(client: ClusterClient, effects: Effects) -> None:
     """Each account is charged once."""
     client.tasks.submit("charges", effects.arguments).result(WAIT_S)
     assert effects.read() == ["try", "try", "A", "B", "C"]
 
 
+@pytest.mark.behaviour
 def test_a_step_runs_again_on_erased_state(client: ClusterClient, effects: Effects) -> None:
     """Neither the new history nor the output has the erased text."""
     client.state.put("erased", "history", b'["secret"]')
@@ -97,18 +100,21 @@ def test_a_step_runs_again_on_erased_state(client: ClusterClient, effects: Effec
     assert (stored(client, "erased"), list(handle.stream(WAIT_S))) == ({"history": ["[]"]}, ["[]"])
 
 
+@pytest.mark.behaviour
 def test_a_swallowed_throttle_commits_nothing(client: ClusterClient, effects: Effects) -> None:
     """The task runs again without using up its only attempt."""
     assert client.tasks.submit("swallow", effects.arguments, user="throttled").result(WAIT_S) == "used"
     assert stored(client, "throttled") == {"outcomes": ["used"]}
 
 
+@pytest.mark.behaviour
 def test_models_and_bytes_survive_a_replay(client: ClusterClient) -> None:
     """The result is standard base64."""
     data = bytes(range(256))
     assert base64.b64decode(client.tasks.submit("picture", {"data": data}).result(WAIT_S), validate=True) == data
 
 
+@pytest.mark.behaviour
 def test_replaying_a_parent_runs_its_failed_child_again(client: ClusterClient, effects: Effects) -> None:
     """The operator needs to replay only the parent."""
     handle = client.tasks.submit("order", effects.arguments | {"child_fails": True})
@@ -118,6 +124,7 @@ def test_replaying_a_parent_runs_its_failed_child_again(client: ClusterClient, e
     assert handle.result(WAIT_S) == 1
 
 
+@pytest.mark.behaviour
 def test_output_is_one_sequence_across_attempts(client: ClusterClient, effects: Effects) -> None:
     """A live reader sees the interrupted step retracted. A late reader gets all 900 KB and no retraction."""
     handle = client.tasks.submit("speak", effects.arguments)
@@ -131,6 +138,7 @@ def test_output_is_one_sequence_across_attempts(client: ClusterClient, effects: 
     assert list(handle.stream(WAIT_S)) == ["start", "one", "two", *large]
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize(
     ("steps", "size_bytes"), [(60, 50_000), pytest.param(10_000, 10_000, marks=pytest.mark.campaign)]
 )
@@ -143,6 +151,7 @@ def test_a_long_task_replays_all_its_steps(client: ClusterClient, steps: int, si
     assert client.state.describe_user(user).keys == 1
 
 
+@pytest.mark.behaviour
 def test_steps_and_logs_of_a_running_task_follow_a_split(
     cluster: LocalCluster, client: ClusterClient, effects: Effects, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -158,6 +167,7 @@ def test_steps_and_logs_of_a_running_task_follow_a_split(
     assert (handle.result(WAIT_S), effects.read()) == (1, ["first", "paused", "second"])
 
 
+@pytest.mark.behaviour
 @pytest.mark.full
 def test_a_thawed_attempt_starts_no_further_step(
     cluster: LocalCluster, client: ClusterClient, effects: Effects
@@ -207,6 +217,7 @@ def short_results(config: ClusterConfig) -> ClusterConfig:
     return replace(config, tasks=replace(config.tasks, result_ttl_s=2.0))
 
 
+@pytest.mark.behaviour
 @pytest.mark.full
 def test_journals_outlast_expired_records(tmp_path: Path) -> None:
     """The records of two children expire. Nothing runs twice."""
@@ -223,6 +234,7 @@ def test_journals_outlast_expired_records(tmp_path: Path) -> None:
         assert [each.read() for each in orders] == [["paid"], ["paid"]]
 
 
+@pytest.mark.behaviour
 @pytest.mark.full
 def test_a_restored_task_continues_from_its_journal(tmp_path: Path, effects: Effects) -> None:
     """The backup is taken between two steps."""

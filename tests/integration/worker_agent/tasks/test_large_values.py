@@ -93,6 +93,7 @@ def clusterctl(cluster: LocalCluster, *arguments: str, stdin: bytes = b"") -> by
     return result.stdout_bytes
 
 
+@pytest.mark.behaviour
 def test_32_mib_of_bytes_go_in_and_come_back_while_the_record_stays_small(client: ClusterClient) -> None:
     data = noise(32 * MIB)
     handle = client.tasks.submit("reverse", {"data": data}, user="big")
@@ -102,6 +103,7 @@ def test_32_mib_of_bytes_go_in_and_come_back_while_the_record_stays_small(client
         client.tasks.submit("reverse", {"data": data + data[: 2 * MIB]}, user="big")
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize("user", ["", "ann"])
 def test_pipelines_and_batches_take_large_values_and_invalid_ones_are_refused(client: ClusterClient, user: str) -> None:
     piped, invalid, batched = client.tasks.submit_many(
@@ -118,6 +120,7 @@ def test_pipelines_and_batches_take_large_values_and_invalid_ones_are_refused(cl
     assert json.loads(batched.get().arguments) == {"text": TEXT}
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize("child_user", [None, "other", ""])
 def test_steps_children_and_state_survive_a_retry(client: ClusterClient, child_user: str | None) -> None:
     user = unique_name("user")
@@ -131,6 +134,7 @@ def test_steps_children_and_state_survive_a_retry(client: ClusterClient, child_u
     assert client.state.execute([Read(user, ["text"])]) == [client.state.read(user, ["text"])]
 
 
+@pytest.mark.behaviour
 def test_one_turn_takes_appends_schedules_and_waits_through_a_retry(client: ClusterClient, tmp_path: Path) -> None:
     user, marker, gate = unique_name("user"), tmp_path / "failed", tmp_path / "gate"
     client.tasks.submit("pause", {"gate": str(gate)}, user=user)  # The messages queue up behind it.
@@ -153,11 +157,13 @@ def test_one_turn_takes_appends_schedules_and_waits_through_a_retry(client: Clus
     assert client.tasks.handle(reminder).result(WAIT_S) == texts[-1]
 
 
+@pytest.mark.behaviour
 def test_the_most_keys_and_schedules_fit_one_commit(client: ClusterClient) -> None:
     client.tasks.submit("crowded", user=(user := unique_name("user"))).result(WAIT_S)
     assert (len(list(client.state.scan(user))), len(client.schedules.list(user=user))) == (900, 100)
 
 
+@pytest.mark.behaviour
 def test_the_command_line(cluster: LocalCluster) -> None:
     arguments = json.dumps({"text": TEXT}).encode()
     shown = clusterctl(cluster, "-o", "json", "tasks", "submit", "echo", "--args", "@-", "--wait", stdin=arguments)
@@ -173,6 +179,7 @@ def test_the_command_line(cluster: LocalCluster) -> None:
     assert b"no blobs" in clusterctl(cluster, "blobs", "list", "cli")
 
 
+@pytest.mark.behaviour
 def test_the_gateway_streams_large_values(cluster: LocalCluster, service: str) -> None:
     token, body = mint_user_token(service, "web", tasks=["echo", "remember"]), json.dumps({"text": TEXT}).encode()
     task = http(cluster, token, "POST tasks/echo?wait_s=45", data=body).json()
@@ -186,6 +193,7 @@ def test_the_gateway_streams_large_values(cluster: LocalCluster, service: str) -
     assert len(steps[0]["result"]) == 2 * MIB
 
 
+@pytest.mark.behaviour
 def test_named_blobs_commit_with_the_task(cluster: LocalCluster, client: ClusterClient, service: str) -> None:
     token = mint_user_token(service, user := unique_name("user"))
     assert http(cluster, token, "PUT blobs/in/a", data=DATA).json() == {"name": "in/a", "size_bytes": len(DATA)}
@@ -204,6 +212,7 @@ def test_named_blobs_commit_with_the_task(cluster: LocalCluster, client: Cluster
     assert (client.blobs.list(user), client.blobs.usage(user).used_bytes) == ([], 0)
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize(
     "framing", [b"Content-Length: 9000000\r\n\r\n", b"Transfer-Encoding: chunked\r\n\r\n895440\r\n"]
 )
@@ -222,6 +231,7 @@ def test_an_upload_that_is_cut_off_changes_nothing(
     assert len(list(client.blobs.stored(user))) == 1
 
 
+@pytest.mark.behaviour
 def test_nobody_reaches_another_users_blobs(cluster: LocalCluster, client: ClusterClient, service: str) -> None:
     client.blobs.put("victim", "secret", b'{"text":"secret"}')
     (reference,) = client.blobs.stored("victim")

@@ -17,7 +17,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.problems import own_problems
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

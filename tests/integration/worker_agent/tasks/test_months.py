@@ -156,6 +156,7 @@ def test_nothing_runs_twice_or_is_stranded_when_a_task_moves(tmp_path: Path, is_
         assert waiting.result(WAIT_S) == "newer"
 
 
+@pytest.mark.behaviour
 @pytest.mark.campaign
 def test_waits_and_schedules_start_an_empty_pool(tmp_path: Path) -> None:
     """A waiting task is not demand. A signal, the end of a sleep and a due schedule are."""

@@ -34,7 +34,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 APP = "tests.support.apps.schedules:app"
 YEARLY = {"cron": "0 0 1 1 *"}
 

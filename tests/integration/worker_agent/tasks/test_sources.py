@@ -26,7 +26,7 @@ from tests.support.servers.brokers import Broker, RabbitServer, RedisServer, fro
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.tasks.sources.host import source_key
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 QUEUE = "inbox"
 SMALL_POOL_TASKS = 4

@@ -116,6 +116,7 @@ def test_erasing_leaves_nothing_and_new_tasks_start_empty(
     assert submit("remember", SECRET, user="bob").result(WAIT_S) == [["kept"], "kept"]
 
 
+@pytest.mark.behaviour
 def test_a_copy_has_the_data_and_paused_schedules(cluster: LocalCluster, client: ClusterClient, tmp_path: Path) -> None:
     """It also keeps the positions of a trimmed log."""
     path, entries = tmp_path / "cid.gz", [b"%d" % number for number in range(2500)]
@@ -154,6 +155,7 @@ def test_a_copy_has_the_data_and_paused_schedules(cluster: LocalCluster, client:
     assert {each.name for each in tmp_path.iterdir()} == {"cid.gz", "cut.gz"}
 
 
+@pytest.mark.behaviour
 def test_an_erasure_names_what_it_missed_and_can_be_repeated(
     cluster: LocalCluster, client: ClusterClient, redis: RedisServer
 ) -> None:

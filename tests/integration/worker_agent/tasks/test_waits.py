@@ -18,7 +18,7 @@ from tests.support.waiting import WAIT_S, wait_until
 
 APP = "tests.support.apps.waits:app"
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 
 @pytest.fixture(scope="module")

@@ -32,7 +32,7 @@ from tests.support.servers.programs import PROMETHEUS, require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 APP = """
 from worker_agent import App, Context

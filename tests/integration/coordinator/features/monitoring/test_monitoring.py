@@ -58,6 +58,7 @@ def wait_for(client: ClusterClient, condition: str, scope: str = "cluster", name
     return wait_until(probe, f"{condition} for {scope} {name}")
 
 
+@pytest.mark.behaviour
 def test_a_task_shows_up_everywhere(
     cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -117,6 +117,7 @@ async def test_unused_slices_are_returned(cluster: LocalCluster, quotas: AsyncQu
     assert sum(each.allowed for each in await asyncio.gather(*(quotas.check("lessee") for _ in range(1000)))) == 950
 
 
+@pytest.mark.behaviour
 def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> None:
     """It has one attempt, yet succeeds after being throttled. An impossible one fails at once."""
     client.quotas.set("user", "bob", limits={"tokens_per_month": 100})
@@ -130,6 +131,7 @@ def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> N
     assert settled_tokens(client, "bob") == 5
 
 
+@pytest.mark.behaviour
 def test_a_task_can_fan_out_beyond_its_concurrency(client: ClusterClient) -> None:
     """Its calls take turns, and none is abandoned or charged twice."""
     client.quotas.set("user", "wide", limits={"concurrency": 2})
@@ -137,6 +139,7 @@ def test_a_task_can_fan_out_beyond_its_concurrency(client: ClusterClient) -> Non
     assert settled_tokens(client, "wide") == 40
 
 
+@pytest.mark.behaviour
 @pytest.mark.parametrize(("scope", "limit"), [("user", "tasks"), ("instance", "network_mbps")])
 def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: str) -> None:
     """With room for one task, tasks never overlap, and a parent does not block its children."""
@@ -159,6 +162,7 @@ def test_a_provider_throttle_reaches_every_partition(client: ClusterClient) -> N
     assert {task.waiting_reason for task in tasks} == {"pool provider is throttled by a provider"}
 
 
+@pytest.mark.behaviour
 async def test_the_gateway_answers_429_with_retry_after(cluster: LocalCluster, client: ClusterClient) -> None:
     """Only the user who exceeded the rate is refused, and no task is created."""
     client.quotas.set("user", "web", limits={"submissions_per_min": 0.1, "submissions_burst": 2})
@@ -211,6 +215,7 @@ def test_an_instances_limits_confine_its_handlers(client: ClusterClient) -> None
     expect(len(os.sched_getaffinity(0)), True)
 
 
+@pytest.mark.behaviour
 def test_a_crashed_handler_leaves_no_reservation(client: ClusterClient) -> None:
     """The executor settles it at its estimate."""
     with pytest.raises(TaskFailed):

@@ -96,6 +96,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
         yield pool
 
 
+@pytest.mark.behaviour
 def test_a_pool_scales_to_zero_and_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A task starts an empty pool and keeps it running while nothing waits. The commands explain and control it."""
     cli = Cli(capsys)
@@ -119,6 +120,7 @@ def test_a_pool_scales_to_zero_and_back(tmp_path: Path, capsys: pytest.CaptureFi
         pool.release()
 
 
+@pytest.mark.behaviour
 @pytest.mark.full
 def test_idle_instances_leave_and_missing_metrics_hold(tmp_path: Path) -> None:
     """Five instances shrink to three without interrupting two tasks. Without metrics, three idle instances stay."""
@@ -223,6 +225,7 @@ def test_a_new_leader_keeps_the_cooldown(tmp_path: Path) -> None:
         pool.release()
 
 
+@pytest.mark.behaviour
 @pytest.mark.full
 def test_a_pool_without_a_healthy_instance_is_replaced(tmp_path: Path) -> None:
     """The only instance freezes, and another takes over."""

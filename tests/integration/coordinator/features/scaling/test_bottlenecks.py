@@ -70,6 +70,7 @@ def active(client: ClusterClient, signature: str) -> list[Bottleneck]:
     return [each for each in found if (each.signature, each.state) == (signature, "active")]
 
 
+@pytest.mark.behaviour
 def test_cache_switches_and_the_limiting_stage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The switches reach a handler process and revert. The slow stage is named under back pressure."""
     cli, release = Cli(capsys), tmp_path / "release"

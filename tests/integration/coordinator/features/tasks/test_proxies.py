@@ -19,7 +19,11 @@ from tests.support.servers.programs import require_program
 from tests.support.servers.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
 from tests.support.waiting import WAIT_S, eventually, wait_until
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads the proxies.
+pytestmark = [
+    pytest.mark.behaviour,
+    pytest.mark.full,
+    pytest.mark.timeout(10 * WAIT_S),  # The first run downloads the proxies.
+]
 
 USERS_PER_PROXY = 3
 

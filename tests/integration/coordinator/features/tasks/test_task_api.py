@@ -26,6 +26,8 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
+pytestmark = pytest.mark.behaviour
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

@@ -105,6 +105,7 @@ def streamed_reply(client: ClusterClient, model: ScriptedModel, chat: str) -> It
     assert model.visits(job) == {"model/0": 1, "work": 1, "model/1": 2}
 
 
+@pytest.mark.behaviour
 def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterClient, model: ScriptedModel) -> None:
     """All cases share one kill, because a new worker takes long to import the frameworks."""
     with ExitStack() as cases:
@@ -123,6 +124,7 @@ def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterC
         wait_for_instances(cluster)
 
 
+@pytest.mark.behaviour
 @both
 def test_a_replayed_turn_is_charged_once(client: ClusterClient, model: ScriptedModel, chat: str) -> None:
     job = unique_name("job")
@@ -188,6 +190,7 @@ def test_a_graph_gets_five_approvals_out_of_five(cluster: LocalCluster, model: S
     assert set(model.visits(job).values()) == {1}
 
 
+@pytest.mark.behaviour
 def test_concurrent_graphs_and_a_large_message_lose_no_history(cluster: LocalCluster) -> None:
     tasks, user = cluster.client().tasks, unique_name("ann")
     turns = [tasks.submit("langgraph_unordered", {"message": "hi"}, user=user) for _ in range(3)]

@@ -20,6 +20,8 @@ from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.servers.llm import STALLED_TOKENS, STALLED_WORDS, TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
 
+pytestmark = pytest.mark.behaviour
+
 HI = {"request": {"messages": "hi"}}
 
 

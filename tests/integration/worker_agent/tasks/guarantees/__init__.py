@@ -1,0 +1,1 @@
+"""What the guides promise about tasks, checked only through public interfaces."""

@@ -1,0 +1,141 @@
+"""Handlers that a test advances by hand. Each notes its start in the file `gate`, and may wait for `gate.LABEL`."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+from worker_agent import App, Context, PermanentError
+
+SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "shared": 10, "batch": 8}
+"""Per instance."""
+
+app = App()
+for pool, slots in SLOTS.items():
+    app.pool(pool, slots=slots)
+
+
+def note(gate: str, label: str) -> None:
+    with Path(gate).open("a") as file:
+        file.write(f"{label}\n")
+
+
+def is_open(gate: str, label: str) -> bool:
+    return Path(f"{gate}.{label}").exists() or Path(f"{gate}.all").exists()
+
+
+async def hold(gate: str, label: str) -> str:
+    note(gate, label)
+    while not is_open(gate, label):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    return label
+
+
+for pool in SLOTS.keys() - {"batch"}:
+    app.task(hold, name=pool, pool=pool)
+
+
+@app.task
+async def prepare(gate: str, label: str) -> dict[str, str]:
+    return {"gate": gate, "label": label}
+
+
+app.pipeline("staged", prepare, "single", buffer=2)
+
+
+@app.batch(size=4, wait_s=30, pool="batch")
+def together(label: list[str]) -> list[Any]:
+    return [PermanentError("bad item") if each == "bad" else sorted(label) for each in label]
+
+
+@app.task(serial=True)
+async def turn(ctx: Context, gate: str, label: str, failures: int = 0) -> str:
+    await ctx.state.append("history", label)
+    await hold(gate, label)
+    if ctx.attempt <= failures:
+        raise ConnectionError(label)
+    return label
+
+
+@app.task(serial=True)
+async def take(ctx: Context, gate: str, label: str) -> list[str]:
+    await hold(gate, label)
+    labels = [label, *(each.arguments["label"] for each in await ctx.take_pending())]
+    await ctx.state.append("history", *labels)
+    await hold(gate, f"{label}-took")
+    return labels
+
+
+@app.task(serial=True, on_busy="interrupt", attempts_max=1)
+async def chat(ctx: Context, gate: str, label: str) -> list[str]:
+    labels = [label, *(each.arguments["label"] for each in await ctx.take_pending())]
+    await ctx.step("answer", hold, gate, labels[-1])
+    return labels
+
+
+@app.task
+async def fragile(ctx: Context, gate: str, label: str) -> None:
+    """It fails after its step, until the gate is open."""
+    await ctx.step("note", note, gate, label)
+    await ctx.state.append("history", label)
+    if not is_open(gate, label):
+        raise ConnectionError(label)
+
+
+@app.task
+async def collect(ctx: Context, count: int = 0) -> list[Any]:
+    """It takes no item before the signal `go`."""
+    await ctx.wait_for("go")
+    items = [await ctx.wait_for("item") for _ in range(count)]
+    await ctx.state.append("history", items)
+    return items
+
+
+@app.task
+async def nap(ctx: Context, seconds: float) -> float:
+    before = await ctx.now()
+    await ctx.sleep(seconds)
+    assert await ctx.wait_for("never", timeout_s=0.05, default="late") == "late"
+    await ctx.state.append("history", "woke")
+    return (await ctx.now() - before).total_seconds()
+
+
+@app.task(cross_user=True)
+async def family(ctx: Context, other: str, fails: bool = False) -> None:
+    """It emits the ids of its own user's child, another user's, and a detached one."""
+    children = [await ctx.submit(collect, user=user) for user in (ctx.user, other)]
+    await ctx.emit([*children, await ctx.submit(collect, {"count": 1}, detached=True)])
+    if fails:
+        raise PermanentError("the parent fails")
+    await ctx.result(children[1])
+
+
+@app.task(cross_user=True)
+async def delegate(ctx: Context, gate: str, other: str) -> list[Any]:
+    """Its first attempt fails after it has started and signalled another user's child."""
+    child = await ctx.submit(collect, {"count": 4}, user=other)
+    for number in range(3):
+        await ctx.signal(child, "item", number)
+    await hold(gate, str(ctx.user))
+    if ctx.attempt == 1:
+        raise ConnectionError
+    await ctx.signal(child, "item", "last")
+    await ctx.signal(child, "go")
+    return await ctx.result(child, collect)
+
+
+@app.task
+async def speak(ctx: Context, gate: str) -> int:
+    """It streams until the gate opens. The words name their attempt, so that a reader cannot keep void ones unseen."""
+
+    async def say() -> int:
+        count = 0
+        while count < 5 or not is_open(gate, "speak"):
+            await ctx.emit(f"{ctx.attempt}:{count}")
+            await asyncio.sleep(0.02)
+            count += 1
+        return count
+
+    await ctx.emit("start")
+    count = await ctx.step("say", say)
+    await ctx.emit("end")
+    return count
