@@ -86,6 +86,7 @@ def test_the_stack_uses_its_servers(host: Host, gateway: Gateway) -> None:
     host.wait_for("docker compose run --rm clusterctl tasks list --user bob | grep succeeded")
     host.wait_for("docker compose exec postgres psql -U fleet -c 'TABLE fleet_cache'")
     assert len(json.loads(host.run("curl -f localhost:8500/v1/catalog/service/worker-agent"))) == len(AGENTS)
+    assert "<html" in host.run("curl -f localhost:8500/ui/")
     host.run("docker compose exec agent1 test ! -e /data/certificates/authority.key")
     prometheus = "docker compose exec agent1 curl -f prometheus:9090/api/v1"
     host.wait_for(f"{prometheus}/query?query='sum(up)' | grep '\"6\"'")
