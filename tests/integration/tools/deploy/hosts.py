@@ -119,7 +119,8 @@ class Host:
 
     def wait_for(self, script: str) -> None:
         """Repeat a script until it succeeds."""
-        self.run(f"until {{ {script}; }} &>/tmp/last; do ((SECONDS < {BOOT_S:.0f})) || ! cat /tmp/last; sleep 1; done")
+        check_time = f"((SECONDS < {BOOT_S:.0f})) || {{ cat /tmp/last; exit 1; }}"
+        self.run(f"until {{ {script}; }} &>/tmp/last; do {check_time}; sleep 1; done")
 
     def write(self, path: str, text: str) -> None:
         """Create a file and its directory."""
@@ -197,7 +198,7 @@ def _enter_new_cgroups(stack: ExitStack) -> list[str]:
             # In version 2, a group with processes cannot give controllers to its children, so start from the root.
             path = next((own[each] for each in own if each.partition(",")[0] in mount.opts.split(",")), "")
             (group := Path(mount.mountpoint + path, name)).mkdir()
-            stack.callback(subprocess.run, ["find", group, "-type", "d", "-delete"], check=True)
+            stack.callback(subprocess.check_call, ["find", str(group), "-type", "d", "-delete"])
             for file in ("cpuset.cpus", "cpuset.mems"):
                 if mount.fstype == "cgroup" and (group / file).exists():
                     (group / file).write_text((group.parent / file).read_text())

@@ -23,12 +23,16 @@ from tools.dev.debian_package import Package
 pytestmark = pytest.mark.timeout(3 * INSTALL_S)
 
 HELM = CondaPackage("kubernetes-helm", "4", "helm", accepts_any_version=False)
-NODE = [
+NODE: list[Package | CondaPackage] = [
     # Pods with user namespaces need a newer containerd and runc than Debian 12 has.
     Package("containerd", "containerd", "2", "forky", "containerd", "--version"),
     CondaPackage("runc", "1.4", "runc", accepts_any_version=False),
     CondaPackage("kubernetes-node", "1.34", "kubelet", accepts_any_version=False),
     CondaPackage("coredns", "1", "coredns", accepts_any_version=False),
+    API_SERVER,
+    ETCD,
+    KUBECTL,
+    HELM,
 ]
 ONE_NODE = "antiAffinity=false,masters.resources.requests.cpu=100m,workers.resources.requests.cpu=100m"
 UPGRADE = "helm upgrade fleet tools/deploy/helm --reuse-values"
@@ -57,7 +61,7 @@ def test_unsafe_values_are_refused(setting: str) -> None:
 @pytest.fixture(scope="module")
 def node(network: Network) -> Host:
     """A node on which the guide has installed the chart, twice."""
-    programs = [require_program(each) for each in (*NODE, API_SERVER, KUBECTL, HELM, ETCD)]
+    programs = [require_program(each) for each in NODE]
     host = add_docker_host(network)
     host.write("/srv/pause/Dockerfile", "FROM" + STAND_INS.read_text().rpartition("FROM")[2])
     host.run("docker build -t pause:1 /srv/pause; docker tag my-agent my-agent:1")

@@ -49,6 +49,7 @@ class Site:
         key = self.run("ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
         for machine in self.machines:
             machine.run(_PREPARE.format(key=key))
+            machine.write("/opt/fleet-coordinator/app/my_agent.py", APP.read_text())
             machine.directory = "/home/operator"
         self.messages = count(1)
 
@@ -100,7 +101,6 @@ def test_the_guide_builds_a_secure_cluster(site: Site) -> None:
 def test_the_restart_loop_applies_an_app_with_a_sandbox(site: Site) -> None:
     """Every daemon restarts and keeps its state. Programs then run under the unit's restrictions."""
     for machine in site.machines[:3]:
-        machine.write("/opt/fleet-coordinator/app/my_agent.py", APP.read_text())
         machine.run("sed -i s/worker_agent.examples.agent:/my_agent:/ /etc/fleet-coordinator/cluster.toml")
         machine.run("echo CLUSTER__SANDBOX__MEMORY_BYTES_MAX=$((1 << 30)) >> /etc/fleet-coordinator/worker.env")
         machine.run(f"ip route add {PUBLIC_ADDRESS} via 10.0.0.5")
