@@ -28,8 +28,6 @@ SERVERS = "COORDINATOR_TESTS_SERVERS"
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 INTEGRATION_PROCESSES = min(CORES * 3 // 2, 12)
 """More than the cores, because these tests mostly wait."""
-FULL_INTEGRATION_PROCESSES = min(CORES * 2, 12)
-"""The tests marked `full` wait even more, for leases, alerts and the autoscaler."""
 SDK_TESTS = "tests/integration/worker_agent/sdk"
 """They form their own group, so that the other processes do not each spend 10 s importing the agent frameworks."""
 NO_TESTS_STATUS = 5
@@ -45,7 +43,7 @@ class Step(NamedTuple):
     """How much to lower its priority when it runs beside others."""
 
 
-COMPUTING_NICE = 10
+COMPUTING_NICE = 19
 """Work that only computes uses the CPU time that the integration tests leave, so that it does not disturb them."""
 QUICK_CHECKS = (
     Step("ruff", ("ruff", "check", ".")),
@@ -82,7 +80,7 @@ def main(arguments: list[str]) -> int:
     elif rest or options.markers:
         failed = run_steps([*quick, *slow, Step("tests", [*pytest, "-m", tier, *rest])])
     else:
-        integration, *others = suite_steps(pytest, tier, options.all)
+        integration, *others = suite_steps(pytest, tier)
         failed = run_steps([*quick, integration], beside=slow + others)
         if options.all:
             alone = [*pytest, "-m", f"{tier} and cpu_bound", "tests/integration"]
@@ -101,13 +99,12 @@ def selection(markers: str, is_full: bool) -> str:
     return " and ".join([*([f"({markers})"] if markers else []), *(f"not {name}" for name in excluded)])
 
 
-def suite_steps(pytest: Sequence[str], tier: str, is_full: bool) -> list[Step]:
+def suite_steps(pytest: Sequence[str], tier: str) -> list[Step]:
     """Return the groups of tests that run at the same time, the longest first."""
     half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
     computing = [*pytest, "-m", tier, half, "--dist=worksteal"]
     waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
-    processes = FULL_INTEGRATION_PROCESSES if is_full else INTEGRATION_PROCESSES
-    most = [f"--numprocesses={processes}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
+    most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
     return [
         Step("integration tests", [*waiting, *most]),
         Step("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
