@@ -68,6 +68,7 @@ def node(network: Network) -> Host:
     directories = [str(each.parent) for each in (Path(sys.executable), *programs)]
     host.environment["PATH"] = ":".join([*directories, SYSTEM_PATH])
     host.run(f"source {Path(__file__).with_name('kubernetes.sh')}")
+    serve_public_page(host)
     for revision in (1, 2):
         script = block("deploy/containers.md", "Kubernetes").replace("image=REGISTRY/", f"{ONE_NODE},image=")
         assert f"REVISION: {revision}" in host.run(script)
@@ -86,7 +87,6 @@ def check_pods(node: Host) -> None:
 @pytest.mark.campaign
 def test_the_sandbox_works(node: Host) -> None:
     """A worker has only its own key. Only workers need more than the restricted Pod Security Standard allows."""
-    serve_public_page(node)
     check_pods(node)
     find = "find /data -name '*.key' ! -name cache.key -printf %f"
     assert node.run(f"kubectl exec {WORKERS[0]} -- {find}") == f"worker-{WORKERS[0]}.key"
@@ -98,13 +98,13 @@ def test_the_sandbox_works(node: Host) -> None:
 
 @pytest.mark.campaign
 def test_an_upgrade_rolls_the_pods_under_load(node: Host) -> None:
-    """No request fails. The upgrade adds the seccomp profile and an autoscaled pool, whose pod then joins."""
+    """No request fails. The upgrade adds the seccomp profile, and a fourth instance that the leader starts."""
     assert ": masters.replicas " in node.run(f"{UPGRADE} --set masters.replicas=5", 1)
     budgets = json.loads(node.run("kubectl get poddisruptionbudgets -o json"))["items"]
     assert [each["status"]["expectedPods"] for each in budgets] == [3, 3]
     node.run("install -D tools/deploy/sandbox/seccomp.json /srv/node/kubelet/seccomp/fleet-worker.json")
     profile = {"type": "Localhost", "localhostProfile": "fleet-worker.json"}
-    values = {"sandbox": {"seccompProfile": profile}, "config": "[scaling.pools.extra]\ninstances_min = 1"}
+    values = {"sandbox": {"seccompProfile": profile}, "config": "[scaling.pools.gpt]\ninstances_min = 4"}
     node.write("/root/values.json", json.dumps(values))
     node.run("kubectl exec fleet-master-0 -- cat /config/cluster.toml > ~/cluster.toml")
     client = ["CLUSTER_CONFIG=/root/cluster.toml", "CLUSTER_CERTIFICATES=/root/prod/certificates"]
