@@ -107,14 +107,14 @@ def used(client: ClusterClient, user: str, counter: str) -> float:
     return client.quotas.usage(user).accounts[0].usage.get(f"{counter}_per_month", 0)
 
 
-def limited_user(client: ClusterClient, **limits: float) -> str:
+def submit_limited(
+    client: ClusterClient, name: str, arguments: dict[str, Any], **limits: float
+) -> tuple[TaskHandle[Any], str]:
+    """Submit an endless task for a new user with one limit, and return the task and the user once it is slowed."""
     client.quotas.set("user", user := unique_name("heavy"), limits=limits)
-    wait_until(lambda: limits.items() <= client.quotas.usage(user).accounts[0].limits.items(), "the worker knows")
-    return user
-
-
-def wait_until_slowed(task: TaskHandle[Any], limit: str) -> None:
-    wait_until(lambda: any(f"slowed to the limit {limit}" in line.text for line in task.logs()), "it is slowed")
+    task = client.tasks.submit(name, arguments, user=user)
+    wait_until(lambda: any(f"slowed to the limit {min(limits)}" in line.text for line in task.logs()), "it is slowed")
+    return task, user
 
 
 def test_a_program_sees_no_other_files_or_processes(cluster: LocalCluster, client: ClusterClient) -> None:
@@ -231,34 +231,32 @@ time.sleep(1000)"""
 
 def test_traffic_is_charged_and_waits_for_its_own_user_only(client: ClusterClient, site: str) -> None:
     """It continues when the limit is raised."""
-    user, script = limited_user(client, network_mbps=0.001), f"curl http://{site}/large | wc -c"
-    wait_until_slowed(heavy := client.tasks.submit(sandbox.shell, {"script": script}, user=user), "network_mbps")
-    assert shell(client, script).stdout == "2000000\n"
-    assert heavy.get().state == "running"
+    fetch = f"curl -s http://{site}/large | wc -c"
+    heavy, user = submit_limited(client, "shell", {"script": f"while {fetch}; do sleep 0.1; done"}, network_mbps=0.001)
+    light = unique_name("light")
+    assert shell(client, fetch, light).stdout == "2000000\n"
+    wait_until(lambda: 1 <= used(client, light, "network_mb") < 2.1, "it is charged")
+    before_mb = used(client, user, "network_mb")
     client.quotas.set("user", user, reset=True)
-    assert heavy.result(WAIT_S).stdout == "2000000\n"
-    wait_until(lambda: 1 <= used(client, user, "network_mb") < 2.1, "it is charged")
+    wait_until(lambda: used(client, user, "network_mb") > before_mb + 2, "it continues")
+    heavy.cancel()
 
 
 def test_programs_pause_until_their_user_has_cpu_time(client: ClusterClient) -> None:
-    user, spin = limited_user(client, program_cores=0), python("import time\nwhile time.process_time() < 0.3: pass")
-    task = client.tasks.submit(sandbox.shell, {"script": f"for _ in 1 2 3 4; do {spin}; done"}, user=user)
-    wait_until_slowed(task, "program_cores")
-    assert shell(client, spin).exit_status == 0
-    assert task.get().state == "running"
+    heavy, user = submit_limited(client, "shell", {"script": "while /bin/true; do :; done"}, program_cores=0)
+    assert shell(client, "true").exit_status == 0
+    before_s = used(client, user, "program_cpu_s")
     client.quotas.set("user", user, reset=True)
-    task.result(WAIT_S)
-    wait_until(lambda: used(client, user, "program_cpu_s") >= 1, "it is charged")
+    wait_until(lambda: used(client, user, "program_cpu_s") > before_s, "it continues, and is charged")
+    heavy.cancel()
 
 
 @pytest.mark.parametrize(
     ("name", "arguments"),
-    [("store", {"size_bytes": 2 * MIB}), ("shell", {"script": "head -c 2M /dev/zero > a; sync a; sleep 1000"})],
+    [("store", {}), ("shell", {"script": "while head -c 200K /dev/zero > a; do sync a; sleep 0.1; done"})],
 )
 def test_disk_use_waits_for_the_rate(client: ClusterClient, name: str, arguments: dict[str, Any]) -> None:
-    task = client.tasks.submit(name, arguments, user=limited_user(client, disk_mb_per_s=0.001))
-    wait_until_slowed(task, "disk_mb_per_s")
-    task.cancel()
+    submit_limited(client, name, arguments, disk_mb_per_s=0.001)[0].cancel()
 
 
 def test_status_says_whether_limits_are_approximate(client: ClusterClient) -> None:

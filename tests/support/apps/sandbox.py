@@ -59,5 +59,7 @@ def outside(command: list[str]) -> str:
 
 
 @app.task
-async def store(ctx: Context, size_bytes: int) -> None:
-    await ctx.blobs.put("noise", os.urandom(size_bytes))
+async def store(ctx: Context) -> None:
+    while True:
+        await ctx.blobs.put("noise", os.urandom(200_000))
+        await asyncio.sleep(0.1)

@@ -88,7 +88,7 @@ def check_pods(node: Host) -> None:
 def test_the_sandbox_works(node: Host) -> None:
     """A worker has only its own key. Only workers need more than the restricted Pod Security Standard allows."""
     check_pods(node)
-    find = "find /data -name '*.key' ! -name cache.key -printf %f"
+    find = "find /data -name '*.key' -printf %f"
     assert node.run(f"kubectl exec {WORKERS[0]} -- {find}") == f"worker-{WORKERS[0]}.key"
     assert "not permitted" in node.run("kubectl exec fleet-master-0 -- unshare --user true", 1)
     label = "kubectl label --dry-run=server namespace fleet pod-security.kubernetes.io/enforce=restricted 2>&1"

@@ -94,6 +94,7 @@ def clusterctl(cluster: LocalCluster, *arguments: str, stdin: bytes = b"") -> by
 
 
 @pytest.mark.behaviour
+@pytest.mark.cpu_bound  # A stateless worker has a low priority, so the other tests would starve it.
 def test_32_mib_of_bytes_go_in_and_come_back_while_the_record_stays_small(client: ClusterClient) -> None:
     data = noise(32 * MIB)
     handle = client.tasks.submit("reverse", {"data": data}, user="big")
