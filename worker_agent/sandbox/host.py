@@ -11,6 +11,7 @@ Order rules:
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import socket
@@ -37,6 +38,8 @@ SAMPLE_INTERVAL_S = 0.1
 NICENESS = 10
 CONTROL_NAME = "control"
 """The Unix socket, beside the workspace, on which the handler waits for the launcher."""
+
+_log = logging.getLogger(__name__)
 
 
 class Account(Protocol):
@@ -112,6 +115,8 @@ class Sandbox:
                 self._is_throttled = self._report(*await self._in_thread(self._sample), pause_s=SAMPLE_INTERVAL_S)
                 if self._is_throttled or self._is_frozen != self._is_held:
                     await self._in_thread(self._apply_freeze)
+        except Exception:
+            _log.exception("cannot watch a sandbox, so it is stopped")
         finally:  # Nothing may run unwatched.
             self.begin_stop()
 

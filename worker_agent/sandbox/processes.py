@@ -51,7 +51,7 @@ class Processes:
         """Kill what exceeds a limit, and return how often that has happened."""
         statuses = dict(self._read("status"))
         for directory in [each for each, text in statuses.items() if b"\nRssAnon:" not in text]:
-            with suppress(OSError):  # Its first thread has exited.
+            with suppress(OSError, ValueError):  # Its first thread has exited, and by now perhaps all of them.
                 statuses[directory] = Path(max(Path(directory, "task").iterdir(), key=_number), "status").read_bytes()
         sizes = {each: 1024 * _total(rb"RssAnon|RssShmem|VmSwap", text) for each, text in statuses.items()}
         if sum(_total(rb"Threads", text) for text in statuses.values()) > TASKS_MAX:

@@ -185,6 +185,12 @@ async def test_a_secret_stays_hidden_beneath_a_listed_path_of_a_hidden_one(bubbl
 
 
 @pytest.mark.full
+async def test_processes_may_exit_while_they_are_sampled(blocks: Blocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("worker_agent.sandbox.host.SAMPLE_INTERVAL_S", 0)
+    assert (await blocks.shell("for _ in $(seq 300); do /bin/true | /bin/true; done")).exit_status == 0
+
+
+@pytest.mark.full
 async def test_memory_and_processes_are_limited_without_a_cgroup(blocks: Blocks) -> None:
     hog = "python3 -c 'import mmap, time; m = mmap.mmap(-1, 200 << 20); [m.write(bytes(1 << 20)) for _ in range(200)]; "
     assert (await blocks.shell(f"{hog}time.sleep(1000)'", timeout_s=WAIT_S)) == RunResult(-9, "", "")
