@@ -78,7 +78,7 @@ class Workspace:
         Examples:
             ```python
             async with ctx.workspace() as workspace:
-                await workspace.write("report.py", code)
+                await workspace.write("report.py", "print(6 * 7)")
                 result = await workspace.run(["python3", "report.py"], timeout_s=60)
             ```
         """
