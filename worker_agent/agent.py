@@ -73,17 +73,15 @@ from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
 from worker_agent.state.upkeep import Upkeep
-from worker_agent.tasks.blob_holders import released_holders
-from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.dispatcher.rpc.callers import Callers
-from worker_agent.tasks.dispatcher.rpc.intake import Intake
-from worker_agent.tasks.dispatcher.rpc.service import TaskService
-from worker_agent.tasks.journal.collector import Collector
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.schedule_service import ScheduleService
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.retention import released_holders
+from worker_agent.tasks.rpc.callers import Callers
+from worker_agent.tasks.rpc.deliveries import Deliveries
+from worker_agent.tasks.rpc.intake import Intake
+from worker_agent.tasks.rpc.schedules import ScheduleService
+from worker_agent.tasks.rpc.service import TaskService
 from worker_agent.tasks.sources.host import Sources
 from worker_agent.tasks.state_access import check_access
-from worker_agent.tasks.timers.host import Timers, send_locally
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.histograms import HistogramReporter
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
@@ -249,16 +247,16 @@ class WorkerAgent:
         stack.push_async_callback(self._server.stop)
         stack.push_async_callback(self._replication.close)
         stack.push_async_callback(self._shards.close)
-        self._dispatchers.start()
-        stack.push_async_callback(self._dispatchers.close)
+        stack.push_async_callback(self._intake.arguments.close)
+        stack.push_async_callback(self._owners.close)
         stack.push_async_callback(self._state.close)
-        loops = self._collector, self._upkeep, self._timers, self._blob_collector, self._sources
+        loops = self._upkeep, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
         registry.register(ConsulCollector(discovery))
-        registry.register(self._dispatchers.metrics)
+        registry.register(self._owners.metrics)
         registry.register(self._histograms)
         parts = health_parts(self._status) | {"ready": readiness.respond}
         http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts, on_refusal=audit.refused)
@@ -348,7 +346,7 @@ class WorkerAgent:
             replica_settings(self._config),
             self._session.has_lease,
             lambda report: self._driver.report_replica(report),
-            lambda shard, is_serving: None,
+            lambda shard, is_serving: self._owners.on_serving(shard, is_serving),
             lambda address: self._state.expect(address),
             self._accepted_cluster_id,
         )
@@ -369,33 +367,32 @@ class WorkerAgent:
         self._upkeep = Upkeep(self._shards, self._state.core, state)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
-        journals = Journals(self._cluster.internal.send_state, self._cluster_clock)
-        self._collector = Collector(
-            lambda: self._shards.shards, self._state.core, journals, self._cluster.task_router, self._config.tasks
-        )
-        self._dispatchers = Dispatchers(
+        router, core = self._cluster.task_router, self._state.core
+        self._owners = Owners(
             node.id,
             self._config,
             self._shards,
-            self._cluster.task_router,
-            journals,
-            self._cluster_clock,
+            core,
+            router.catalog,
             self._cluster.quotas.policy_cache,
             grants,
-            lambda instance_id: credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0,
+            self._cluster_clock,
         )
-        local = Journals(partial(send_locally, self._state.core), self._cluster_clock)
-        self._timers = Timers(self._shards, local, self._cluster.task_router, self._dispatchers.task_id_key)
-        self._state.core.on_write = self._timers.on_write
         self._sources = Sources(self._config.tasks.sources, self._shards, self._cluster.task_router)
         self._tokens = TokenVerifier(self._cluster.internal.sync_tokens, self._clock, masters.digests)
         callers = Callers(self._tokens, grants, self._cluster.task_router.catalog, self._config.tasks)
-        intake = Intake(self._dispatchers, callers, self._cluster.quotas, self._config.tasks)
+        deliveries = Deliveries(self._cluster.internal.send_state, self._cluster_clock)
+        self._intake = Intake(self._owners, router, callers, self._cluster.quotas, deliveries, self._config.tasks)
+        self._owners.start(self._intake)
+
+        def instance_weight(instance_id: str) -> float:
+            return credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0
+
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._cluster_clock, state.min_in_sync, grants)
         self._guard = Guard(
             self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )
-        blobs = self._build_blobs(journals)
+        blobs = self._build_blobs()
         sdk = SdkSettings.from_config(self._config, app_directory(self._config, node.id))
         forget = self._executor.forget if self._executor else None
         self._server = WorkerServer(
@@ -404,20 +401,20 @@ class WorkerAgent:
             self._state,
             self._replication,
             launches,
-            TaskService(self._dispatchers, callers, intake),
+            TaskService(self._owners, router, callers, self._intake, instance_weight),
             self._quotas,
-            ScheduleService(local, self._cluster.task_router, callers),
+            ScheduleService(self._owners, core.send, router, callers),
             BlobService(blobs, callers.identify),
-            UserService(self._state.core, local, blobs, self._dispatchers, sdk, forget),
+            UserService(core, blobs, self._owners, sdk, forget),
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
-        observations = recorded.observations, self._dispatchers.metrics.observations
+        observations = recorded.observations, self._owners.metrics.observations
         self._histograms = HistogramReporter(self._cluster_clock, observations)
         self._reporter = MetricsReporter(
             self._clock,
             recorded,
-            self._dispatchers.samples,
+            self._owners,
             lambda: self._certificate_expires_ms,
             lambda: self._upkeep.users_near_limit,
             self._histograms,
@@ -437,13 +434,13 @@ class WorkerAgent:
         )
         return node
 
-    def _build_blobs(self, journals: Journals) -> BlobRows:
+    def _build_blobs(self) -> BlobRows:
         settings, bucket = self._config.blobs, None
         if settings.url != "embedded" and not self._settings.stateless:
             bucket = S3Bucket(settings.url, lambda: self._session.cluster_id)
         rows = BlobRows(self._state.core, bucket, settings, self._cluster_clock)
         self._state.external = BlobBackups(rows)
-        released = partial(released_holders, self._cluster.task_router, journals)
+        released = partial(released_holders, self._cluster.task_router.statuses)
         self._blob_collector = BlobCollector(lambda: self._shards.shards, rows, released)
         return rows
 
@@ -592,7 +589,7 @@ class WorkerAgent:
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        status = replace(self._status(), tasks_waiting=self._dispatchers.waiting)
+        status = replace(self._status(), tasks_waiting=self._owners.waiting)
         code, document = health_document(status, self._clock.wall_ms())
         return code, with_consul_state(document, self._discovery.consul_state)
 

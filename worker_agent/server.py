@@ -43,13 +43,15 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
-from worker_agent.tasks.dispatcher.rpc.service import TaskService
+from worker_agent.tasks.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
 LOCAL_METHODS = (
     "/coordinator.api.v1.TaskService/SubmitTasks",
-    "/coordinator.api.v1.TaskService/WaitTasks",
+    "/coordinator.api.v1.TaskService/FollowTasks",
+    "/coordinator.api.v1.TaskService/SignalTask",
+    "/coordinator.api.v1.DispatchService/GetTaskStatuses",
     "/coordinator.api.v1.DispatchService/Attach",
 )
 """What every task passes through. The worker calls these on itself without gRPC."""

@@ -277,7 +277,7 @@ class PipelineStage(Record, proto="catalog.PipelineStage"):
     parameter: str = ""
     """The argument that receives the previous stage's result. If empty, that result is the arguments object."""
     buffer: int = 0
-    """Items that may wait for this stage, per partition; 0 means 100."""
+    """Items that may wait for this stage; 0 means 100."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -341,14 +341,6 @@ class AppInstance(Record, proto="catalog.AppInstance"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class FormerPools(Record, proto="catalog.FormerPools"):
-    """The pools that a name has left. They may still hold its tasks."""
-
-    pools: Sequence[str] = field(default_factory=list)
-    """Sorted."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class Catalog(Record, proto="catalog.Catalog"):
     """All definitions and instances. Definitions outlive their instances, so a pool can scale to zero."""
 
@@ -358,10 +350,8 @@ class Catalog(Record, proto="catalog.Catalog"):
     """By name."""
     instances: Mapping[str, AppInstance] = field(default_factory=dict)
     """By worker id."""
-    partitions: Mapping[str, int] = field(default_factory=dict)
-    """The number of partitions of every known pool. Fixed when the pool is first registered."""
-    former_pools: Mapping[str, FormerPools] = field(default_factory=dict)
-    """By the name of a task or pipeline that has moved or has been deleted."""
+    pools: Sequence[str] = field(default_factory=list)
+    """Every pool that has been registered, sorted."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1772,17 +1762,7 @@ class ListShardsResponse(Record, proto="cluster.ListShardsResponse"):
 
 
 TaskState: TypeAlias = Literal[
-    "",
-    "waiting",
-    "running",
-    "succeeded",
-    "failed",
-    "cancelled",
-    "expired",
-    "forwarding",
-    "forwarded",
-    "sealing",
-    "taken",
+    "", "waiting", "running", "succeeded", "failed", "cancelled", "expired", "forwarded", "taken"
 ]
 """The lifecycle of a task.
 
@@ -1793,9 +1773,7 @@ TaskState: TypeAlias = Literal[
 - `"failed"`: Final: a dead letter. It ran out of attempts or failed permanently.
 - `"cancelled"`: Final: cancelled by a caller.
 - `"expired"`: Final: its deadline or time to live passed.
-- `"forwarding"`: A pipeline stage has succeeded, and the next stage has not accepted the item yet.
 - `"forwarded"`: Final for this stage: the item continues as `next_task_id`.
-- `"sealing"`: About to become `closing_state`, unless its journal shows that it has already succeeded.
 - `"taken"`: Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task
   commits without it.
 """
@@ -1822,7 +1800,7 @@ AttemptOutcome: TypeAlias = Literal[
   instance.
 - `"timed_out"`: The time limit passed. Retried.
 - `"lost"`: The worker died or the lease expired. Retried.
-- `"cancelled"`: Stopped at the dispatcher's request.
+- `"cancelled"`: Stopped because the task was cancelled.
 - `"released"`: Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses
   up no attempt.
 - `"crashed"`: The handler process died or was killed. Retried in a process of its own.
@@ -1896,8 +1874,6 @@ class WakeCondition(Record, proto="task.WakeCondition"):
     """The ids of tasks that must finish."""
     is_committed: bool = False
     """It is at a commit point, so its user's next serial task may run."""
-    steps: int = 0
-    """The length of its journal's step log. A longer one shows that a restore has rewound the record."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1911,17 +1887,7 @@ class TaskSignal(Record, proto="task.TaskSignal"):
     value: str = ""
     """JSON."""
     sent_unix_ms: int = 0
-    """When the dispatcher accepted it."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class Interruption(Record, proto="task.Interruption"):
-    """Why a running attempt is asked to stop."""
-
-    message_id: str = ""
-    """The newer message. The attempt continues if it has taken it."""
-    may_take: bool = False
-    """Whether `ctx.take_pending` could return that message."""
+    """When the task's owner accepted it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1967,17 +1933,13 @@ class Task(Record, proto="task.Task"):
     finished_unix_ms: int = 0
     """0 until it is final."""
     sequence: int = 0
-    """Submission order among the partition's unfinished tasks."""
+    """Submission order among the tasks of its owner; about the time of the submission in microseconds."""
     cancel_requested: bool = False
-    """A caller cancelled it while it was running or forwarding."""
+    """A caller cancelled it while it was running, or part of another task's turn."""
     outputs: int = 0
-    """Entries in its output log, as of the last attempt that reported."""
-    closing_state: TaskState = ""
-    """While SEALING: FAILED, CANCELLED or EXPIRED."""
+    """Stored entries in its output log."""
     run_unix_ms: int = 0
-    """When it was submitted or last replayed. Only a later run can reopen a sealed journal."""
-    is_keyed: bool = False
-    """Whether it may have a journal before its first attempt: it has an idempotency key, or was once taken."""
+    """When it was submitted or last replayed."""
     caller_id: str = ""
     """See TaskSubmission."""
     unused_steps: Sequence[str] = field(default_factory=list)
@@ -1994,24 +1956,14 @@ class Task(Record, proto="task.Task"):
     """Why it is not running. Computed by GetTask and ListTasks."""
     priority_max: TaskPriority = ""
     """See TaskSubmission."""
-    is_surplus: bool = False
-    """It finished while its user was filling much of the history, and is therefore deleted first."""
     wait: WakeCondition = field(default_factory=WakeCondition._absent)
     """Set while it is suspended. GetTask and ListTasks also set it for an attempt that waits in memory."""
     signals: Sequence[TaskSignal] = field(default_factory=list)
     """Signals that its journal is not known to have consumed, oldest first."""
-    signal_ids: Sequence[str] = field(default_factory=list)
-    """The ids of the latest signals that have left `signals`, so that a repeated request succeeds."""
-    has_waited: bool = False
-    """It has been suspended, so its time to live no longer applies."""
-    has_left_line: bool = False
-    """It left its user's line, at a commit point or for an interruption, and has not run since."""
     taker_id: str = ""
     """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
     output_offset: int = 0
     """Output positions used by takers that gave it back. The last one retracts the others."""
-    interruption: Interruption = field(default_factory=Interruption._absent)
-    """Set while its running attempt is asked to stop for a newer message."""
     interruptions: int = 0
     """Attempts that were interrupted."""
     restarts: int = 0
@@ -2030,8 +1982,16 @@ class Task(Record, proto="task.Task"):
     """The sum of TaskAttempt.tokens, including the attempts that are no longer kept."""
     output_tokens: float = 0.0
     """The same for TaskAttempt.output_tokens."""
-    generation: int | None = None
-    """Its writes are refused once its user has a higher generation; see user.proto."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class HashRange(Record, proto="task.HashRange"):
+    """A range of key hashes."""
+
+    first: int = 0
+    """The first hash."""
+    last: int = 0
+    """The last hash."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2042,6 +2002,10 @@ class ListTasksResponse(Record, proto="task.ListTasksResponse"):
     """Newest first."""
     is_truncated: bool = False
     """More tasks may match."""
+    silent_shards: Sequence[int] = field(default_factory=list)
+    """The shards that did not answer. Their tasks are missing from the list."""
+    ranges: Sequence[HashRange] = field(default_factory=list)
+    """With `is_routed`: the shards that this answer covers."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

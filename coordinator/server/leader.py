@@ -34,6 +34,7 @@ from coordinator.core.control.leader import LeaderControl
 from coordinator.core.machine.machine import refusal_if_disabled
 from coordinator.core.machine.state import NodeChanged, Transition
 from coordinator.core.serving import server_parts
+from coordinator.features.tasks.usage import SharedUsage
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.initial_voters import admit_initial_voters
 from coordinator.server.planner_process import PlannerProcess
@@ -83,6 +84,7 @@ class LeaderDriver:
         self._channels = channels
         self._discovery = discovery
         self._on_fatal = on_fatal
+        self._usage = SharedUsage()
         self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
         self.planning = PlannerProcess(master.config.placement, lambda: self.post(interface.PlanReady()))
         self.control: LeaderControl | None = None
@@ -227,6 +229,7 @@ class LeaderDriver:
         if self.control is None:
             return
         if isinstance(event, interface.HeartbeatReceived):
+            self._usage.on_heartbeat(event.node_id, event.heartbeat)
             for observe in self._heartbeat_observers:
                 observe(event.node_id, event.heartbeat)
         interface.queue(self._events, event)
@@ -317,9 +320,10 @@ class LeaderDriver:
                 is_grant = action.message.HasField("lease_grant")
                 if not is_grant or self._raft.has_lease:
                     if is_grant:
-                        digests = self._cache_digests(self._hub.node_id(action.session))
-                        action.message.lease_grant.cache_digests.update(digests)
-                        action.message.lease_grant.leader_unix_ms = self._clock.wall_ms()
+                        grant, node_id = action.message.lease_grant, self._hub.node_id(action.session)
+                        grant.cache_digests.update(self._cache_digests(node_id))
+                        grant.leader_unix_ms = self._clock.wall_ms()
+                        self._usage.complete(grant, self._raft.state, node_id)
                     action.message.leader_clock_us = self._clock_us()
                     self._hub.send(action.session, action.message)
             case interface.SendAssignment():

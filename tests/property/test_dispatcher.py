@@ -15,7 +15,7 @@ from coordinator.features.tasks.model import FINAL_STATES
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import hello, result_frame
 from tests.support.examples import examples
-from worker_agent.tasks.dispatcher.decisions.lifecycle import RUNNING, SUCCEEDED
+from worker_agent.tasks.owner.lifecycle import RUNNING, SUCCEEDED
 
 SLOTS = 2
 INSTANCES = st.sampled_from(["w1", "w2"])

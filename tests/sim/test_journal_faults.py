@@ -14,7 +14,7 @@ import pytest
 
 from tests.sim.journal.sweeps import PAIRS, SEED, choose
 from tests.sim.journal.world import DELAYS_S, PROCESS_EVENTS, Fault, Scenario, World
-from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
+from worker_agent.tasks.owner.lifecycle import SUCCEEDED
 
 SCENARIOS = {
     "turn": Scenario(),

@@ -28,7 +28,7 @@ from coordinator.api.v1.quota_pb2 import (
     QuotaOperation,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
-from coordinator.common.model import Clock
+from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, OutcomeUnknown, Overloaded
 from coordinator.common.runtime.grpc.errors import encode_error, log_internal_error
 from coordinator.common.runtime.grpc.handlers import Context
@@ -88,7 +88,7 @@ class QuotaService(QuotaServiceServicer):
     async def measure_budgets(self) -> Sample:
         """Return the metrics of the shared budgets. They are empty unless this worker hosts the ledger."""
         with suppress(CoordinatorError, TimeoutError):
-            locate_primary(self._shards, LEDGER_KEY)
+            locate_primary(self._shards, key_hash(LEDGER_KEY))
             async with asyncio.timeout(MEASURE_TIMEOUT_S):
                 policy = await self._client.policy_cache.get()
                 budgets = self._ledger.budgets if self._ledger else SharedBudgets()
@@ -196,7 +196,7 @@ class QuotaService(QuotaServiceServicer):
         return ""
 
     async def _request(self, requests: Sequence[_Request]) -> list[Any]:
-        locate_primary(self._shards, LEDGER_KEY)
+        locate_primary(self._shards, key_hash(LEDGER_KEY))
         if len(self._calls) >= CALLS_MAX:
             raise Overloaded(f"the quota ledger has {CALLS_MAX} calls waiting; try again later")
         self._calls.append(call := _Call(requests, asyncio.get_running_loop().create_future()))

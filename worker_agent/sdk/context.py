@@ -433,6 +433,7 @@ class Context(_TaskInfo):
                 TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
             ),
             trace_context=trace_context,
+            is_detached=bool(detached),
             shares_deadline=_is_awaited.get() and not detached,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
@@ -506,7 +507,7 @@ class Context(_TaskInfo):
             if submission:
                 with suppress(TaskNotFound):
                     return await outcome()
-                # Its record expired during a long wait. Its journal still has the outcome.
+                # A delayed child of another user may still be on its way.
                 await self._outbox.submit_again(task_id, submission)
             return await outcome()
 

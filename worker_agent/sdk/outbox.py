@@ -75,7 +75,7 @@ class Outbox:
         self._called_ms[task_id] = int(await self._replay.recall(f" {SYSTEM_PREFIX}delay/{task_id}", now) or 0)
         size = sum(len(text.encode()) for text in (submission.arguments, submission.user, submission.name))
         self._grow(size + len(json.dumps(submission.trace_context)) + CHILD_OVERHEAD_BYTES)
-        self._replay.changes.children[task_id] = replace(submission, id=task_id)
+        self._replay.changes.children[task_id] = submission
         return task_id
 
     async def release(self, task_id: str) -> None:
@@ -85,11 +85,11 @@ class Outbox:
             self._replay.changes.children.pop(task_id, None)
 
     async def submit_again(self, task_id: str, submission: Submission) -> None:
-        """Submit a child that has no record: it has expired, or is still in the outbox. The delay does not restart."""
+        """Submit a child that has no record, because it is still in the outbox. The delay does not restart."""
         if task_id in self._called_ms:
             elapsed_s = max(0, await self._runtime.call(Now()) - self._called_ms[task_id] - 1) / 1000
             submission = replace(submission, delay_s=max(0, submission.delay_s - elapsed_s))
-        await self._runtime.call(Submit(replace(submission, id=task_id)))
+        await self._runtime.call(Submit(submission))
 
     def refuse_in_step(self, call: str) -> None:
         """Raise InvalidRequest inside a step, because a retry would skip the step and lose the change."""

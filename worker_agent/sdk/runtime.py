@@ -67,8 +67,8 @@ class Submission:
     trace_context: dict[str, str]
     generation: int | None = None
     """For another user: when the handler first asked for it, so that a replay cannot undo that user's erasure."""
-    id: str = ""
-    """Set once the handler knows it, so that it holds even if the task moves to another pool."""
+    is_detached: bool = False
+    """It continues if its parent is cancelled."""
     shares_deadline: bool = False
     """The parent waits for it, so it is of no use after the parent's deadline."""
 
@@ -184,6 +184,8 @@ class Append(Request[int | None]):
     """
 
     entries: list[JournalEntry]
+    is_lazy: bool = False
+    """Do not wait in any case, because a replay would find the same without them."""
 
 
 @dataclass(frozen=True)
@@ -332,7 +334,7 @@ class Result(Request[tuple[str, str]]):
 
 @dataclass(frozen=True)
 class TakePending(Request[list[tuple[str, str]]]):
-    """Reserve queued messages, and return the id and arguments of each. See TakePendingRequest in task.proto."""
+    """Reserve queued messages, and return the id and arguments of each. See TakeRequest in dispatch.proto."""
 
     recorded_ids: list[str]
     room: int

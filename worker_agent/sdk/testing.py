@@ -755,7 +755,7 @@ class _MemoryRuntime:
             case ReadJournal(cursor):
                 journal, end = self.task.steps + self.task.output, int(cursor or 0) + PAGE_ENTRIES
                 return request.respond((journal[end - PAGE_ENTRIES : end], str(end) if end < len(journal) else ""))
-            case Append(entries):
+            case Append(entries, _):
                 for entry in entries:
                     self._append(entry)
                 return request.respond(None)

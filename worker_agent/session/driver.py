@@ -102,7 +102,7 @@ class HeartbeatObserver(Protocol):
         """Add samples to a heartbeat that is about to be sent."""
         ...
 
-    def on_lease_grant(self, sequence: int) -> None:
+    def on_lease_grant(self, grant: session_pb2.LeaseGrant) -> None:
         """Record that the leader has answered a heartbeat."""
         ...
 
@@ -385,7 +385,7 @@ class SessionDriver:
             self._digests.amend(SHARD_MAP, response.shard_map_digest)
             return
         if response.HasField("lease_grant"):
-            self._reporter.on_lease_grant(response.lease_grant.heartbeat_sequence)
+            self._reporter.on_lease_grant(response.lease_grant)
             self._digests.announce(response.lease_grant.cache_digests, self._session.heartbeat_s)
         self._feed(interface.Received(stream, response))
 

@@ -76,11 +76,14 @@ class Admission:
             self.rejected.add(now_s)
             raise Expired("deadline exceeded before the operation started")
 
-    def begin_write(self, shard_id: int, size_bytes: int) -> None:
-        """Count a write until `end_write`. Raises Overloaded."""
+    def check_write(self, shard_id: int) -> None:
+        """Raise Overloaded if too many writes are in progress."""
         has_too_many = self._writes >= WRITES_MAX and self._writes_by_shard[shard_id] >= WRITES_RESERVED
         if has_too_many or self._write_bytes >= WRITE_BYTES_MAX:
             raise self.overloaded(f"{self._writes} writes are in progress")
+
+    def begin_write(self, shard_id: int, size_bytes: int) -> None:
+        """Count a write until `end_write`."""
         self._writes += 1
         self._write_bytes += size_bytes
         self._writes_by_shard[shard_id] += 1

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -34,12 +34,10 @@ from coordinator.common.model.errors import (
     IndefiniteError,
     NotPrimary,
     OutcomeUnknown,
-    QuotaExceeded,
-    Refused,
     TimedOut,
     TooFewReplicas,
 )
-from coordinator.common.model.keys import BLOB_PREFIX
+from coordinator.common.model.keys import BLOB_PREFIX, GENERATION_KEY
 from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
@@ -54,6 +52,7 @@ Response = TypeVar("Response", state_pb2.ReadResponse, state_pb2.ScanResponse, s
 Result = TypeVar("Result")
 Submitted = asyncio.Future[int]
 
+LOCAL_TIMEOUT_S = 5.0
 USER_QUEUE_MAX = 1_024
 """Maximum number of writes waiting for earlier writes of the same user."""
 
@@ -66,7 +65,7 @@ class StateCore:
         self._router = router
         self._settings = settings
         self.admission = Admission()
-        self._overlay = Overlay()
+        self.overlay = Overlay()
         self._submitted: dict[PendingWrite, Submitted] = {}
         self._user_queues: dict[str, _UserQueue] = {}
         """Writes that are waiting for earlier writes, by user."""
@@ -74,17 +73,14 @@ class StateCore:
         """Latency of the writes submitted on this worker."""
         self.ordinary_write_at_s = -math.inf
         """When a write other than a blob's was last submitted, on the event loop's clock."""
-        self.over_journal_budget: Mapping[str, bool] = {}
-        """The users who may not start another task journal, and whether their tasks may not write at all. The journal
-        collector sets this."""
-        self.on_task_write: Callable[[int, int], None] = lambda shard_id, size_bytes: None
-        """Called for each write that an attempt submits."""
         self.upkeep_due = asyncio.Event()
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
-        self._refusals = Refusals()
+        self.refusals = Refusals()
         self.on_write: Callable[[str, Collection[str]], None] = lambda user, keys: None
-        """Called with the user and keys of each submitted write once it has ended, even if it failed."""
+        """Called with the user and keys of each request's write once it has ended, even if it failed."""
+        self.on_erasure: Callable[[str, bytes], None] = lambda user, generation: None
+        """Called with a user's serialized UserGeneration just before a step of an erasure is submitted."""
 
     # Routed requests
 
@@ -103,7 +99,7 @@ class StateCore:
             return response
 
         async def run_locally(shard: HostedShard) -> state_pb2.ReadResponse:
-            return await self._linearizable_read(shard, lambda reader: self._read(request, reader), scope)
+            return await self._linearizable_read(shard, lambda reader: user_state.read(request, reader), scope)
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
@@ -116,6 +112,13 @@ class StateCore:
             return await self._linearizable_read(shard, lambda reader: user_state.scan(request, reader), scope)
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
+
+    def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Awaitable[Any]:
+        """Make a request for this worker itself, with LOCAL_TIMEOUT_S."""
+        scope = Scope(asyncio.get_running_loop().time() + LOCAL_TIMEOUT_S)
+        if isinstance(request, state_pb2.WriteRequest):
+            return self.write(request, scope)
+        return self.read(request, scope) if isinstance(request, state_pb2.ReadRequest) else self.scan(request, scope)
 
     async def describe(self, request: state_pb2.DescribeUserRequest, scope: Scope) -> state_pb2.DescribeUserResponse:
         """Return a user's size, limits and shard."""
@@ -232,7 +235,7 @@ class StateCore:
     def try_read(self, request: state_pb2.ReadRequest) -> state_pb2.ReadResponse | None:
         """Read without waiting, or return None if the caller must use `read`."""
         user_state.check_read(request)
-        return self._try_query(request, lambda reader: self._read(request, reader))
+        return self._try_query(request, lambda reader: user_state.read(request, reader))
 
     def try_scan(self, request: state_pb2.ScanRequest) -> state_pb2.ScanResponse | None:
         """Scan without waiting, or return None if the caller must use `scan`."""
@@ -272,12 +275,6 @@ class StateCore:
             raise
 
     # Local reads
-
-    def _read(self, request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadResponse:
-        response = user_state.read(request, reader)
-        if refused := self._refusals.of(asyncio.get_running_loop().time(), request.user):
-            response.refused_tasks.extend(refused)
-        return response
 
     def _stale_read(self, user: str, query: Callable[[Reader], Response]) -> Response | None:
         """Read this replica's applied rows and report their age. Returns None if it cannot serve stale reads."""
@@ -361,7 +358,7 @@ class StateCore:
             if not shard.is_serving or shard.reader is None:
                 raise Reroute(_stopped_error(shard))
             with _report_corruption(shard):
-                verdict = user_state.evaluate(request, shard.reader, self._overlay, self._settings)
+                verdict = user_state.evaluate(request, shard.reader, self.overlay, self._settings)
             match verdict:
                 case AlreadyPending(write):
                     return self._acknowledged(shard, self._submitted[write]), True
@@ -386,39 +383,54 @@ class StateCore:
         if shard.reader is None:
             return None
         with _report_corruption(shard):
-            verdict = user_state.evaluate(request, shard.reader, self._overlay, self._settings)
+            verdict = user_state.evaluate(request, shard.reader, self.overlay, self._settings)
         match verdict:
             case AlreadyApplied(version):
                 return state_pb2.WriteResponse(version=version, is_repeated=True)
-            case Refuse(error, is_full):
+            case Refuse(error):
                 if is_confirmed or shard.may_read():
-                    if isinstance(error, Refused) and request.task_name:
-                        now_s = asyncio.get_running_loop().time()
-                        self._refusals.add(now_s, request.user, request.task_name, is_full=is_full)
                     raise error
                 return None
             case AlreadyPending() | WaitFor():
                 return None
-            case Accept(payload, write):
-                is_stopped = self.over_journal_budget.get(request.user)
-                if is_stopped is not None and (request.starts_journal or (is_stopped and request.task_name)):
-                    raise QuotaExceeded(
-                        f"journals that are still needed fill tasks.history_bytes_max in shard {shard.shard_id}; "
-                        "let this user's tasks finish or cancel them, drop their dead letters, or raise the limit"
-                    )
-                if self._is_below_min_in_sync(shard):
-                    raise TooFewReplicas(
-                        f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, and writes need "
-                        f"{self._settings.min_in_sync} (state.min_in_sync); wait until it is repaired"
-                    )
-                if shard.in_sync_count < 2:
-                    # A corrupt last copy stays in service. A record that cannot be applied to it would permanently
-                    # block the shard for all users.
-                    with _report_corruption(shard):
-                        shard.reader.check_readable(request.user, write.keys)
-                if request.task_name:
-                    self.on_task_write(shard.shard_id, len(payload))
-                return self._acknowledged(shard, self._submit(shard, payload, write))
+            case Accept(_, write):
+                self.check_writable(shard)
+                self._check_last_copy(shard, request.user, write.keys)
+                if GENERATION_KEY in verdict.rows:
+                    self.on_erasure(request.user, verdict.rows[GENERATION_KEY] or b"")
+                self.overlay.add(write)
+                submitted = self._submit(shard, verdict.payload, [write])
+                submitted.add_done_callback(lambda _: self.on_write(write.user, write.keys))
+                return self._acknowledged(shard, submitted)
+
+    def submit_rows(
+        self, shard: HostedShard, user: str, rows: dict[str, bytes | None], writes: Sequence[PendingWrite]
+    ) -> Submitted:
+        """Submit the rows of the owner of a user's tasks, which has evaluated `writes` and added them to `overlay`.
+
+        Raises CoordinatorError if the shard's last copy is corrupt where the rows belong.
+        """
+        self._check_last_copy(shard, user, rows)
+        return self._acknowledged(shard, self._submit(shard, user_state.encode_record(user, rows), writes))
+
+    def pending_writes(self, user: str) -> list[Submitted]:
+        """Return the futures of the user's writes that are submitted and not yet applied."""
+        return [self._submitted[write] for write in self.overlay.of(user) if write in self._submitted]
+
+    def check_writable(self, shard: HostedShard) -> None:
+        """Raise TooFewReplicas or Overloaded if a shard may not accept new work."""
+        if self._is_below_min_in_sync(shard):
+            raise TooFewReplicas(
+                f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, and writes need "
+                f"{self._settings.min_in_sync} (state.min_in_sync); wait until it is repaired"
+            )
+        self.admission.check_write(shard.shard_id)
+
+    def _check_last_copy(self, shard: HostedShard, user: str, keys: Collection[str]) -> None:
+        """A corrupt last copy stays in service. A record that cannot be applied to it would block all of its users."""
+        if shard.in_sync_count < 2 and shard.reader is not None:
+            with _report_corruption(shard):
+                shard.reader.check_readable(user, keys)
 
     def _is_below_min_in_sync(self, shard: HostedShard) -> bool:
         return shard.in_sync_count < self._settings.min_in_sync
@@ -445,28 +457,28 @@ class StateCore:
             await self._host.changed()
         return version
 
-    def _submit(self, shard: HostedShard, payload: bytes, write: PendingWrite) -> Submitted:
+    def _submit(self, shard: HostedShard, payload: bytes, writes: Sequence[PendingWrite]) -> Submitted:
         loop = asyncio.get_running_loop()
         shard_id, size_bytes = shard.shard_id, len(payload)
         self.admission.begin_write(shard_id, size_bytes)
         submitted, number = shard.submit(payload), self.write_times.begin(loop.time())
-        if min(write.keys, default="") < BLOB_PREFIX:
+        if not writes or min(writes[0].keys, default="") < BLOB_PREFIX:
             self.ordinary_write_at_s = loop.time()
-        self._overlay.add(write)
-        self._submitted[write] = submitted
+        for write in writes:
+            self._submitted[write] = submitted
 
         def on_done(future: Submitted) -> None:
             self.admission.end_write(shard_id, size_bytes)
             self.write_times.end(loop.time(), number)
-            self._overlay.drop(write)
-            del self._submitted[write]
-            if write.needs_upkeep:
-                self.marked_users.add(write.user)
-                self.upkeep_due.set()
-            if write.frees_space:
-                self._refusals.clear(write.user)
+            for write in writes:
+                self.overlay.drop(write)
+                del self._submitted[write]
+                if write.needs_upkeep:
+                    self.marked_users.add(write.user)
+                    self.upkeep_due.set()
+                if write.frees_space:
+                    self.refusals.clear(write.user)
             _retrieve_exception(future)
-            self.on_write(write.user, write.keys)
 
         submitted.add_done_callback(on_done)
         return submitted

@@ -1,4 +1,4 @@
-"""Rows under a system key, replicated like any user's state, for the task queues and the quota ledger.
+"""Rows under a system key, replicated like any user's state, for the quota ledger.
 
 A commit is one unconditional log record. The shard's epoch keeps a former primary from writing. The fence row covers
 the remaining case, in which the shard moved away and back and another writer was active in between. The shard is looked
@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol, TypeVar
 
-from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CorruptData, NotPrimary, TooFewReplicas
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
+from worker_agent.state.writes import encode_record
 from worker_agent.storage.interface import Reader
 
 T = TypeVar("T")
 FENCE_ROW = "~fence"
 
 
-def locate_primary(host: ShardHost, system_key: str) -> HostedShard:
-    """Return the shard of a system key if this worker is its primary. Raises NotPrimary."""
-    shard = host.locate(key_hash(system_key))
+def locate_primary(host: ShardHost, place: int) -> HostedShard:
+    """Return the shard of a key hash if this worker is its primary. Raises NotPrimary."""
+    shard = host.locate(place)
     if isinstance(shard, Elsewhere) or not shard.is_primary:
         message = f"shard {shard.shard_id} has another primary: {shard.primary.node_id or 'unknown'}"
         raise NotPrimary(message, shard.primary.node_id, shard.primary.address, shard.shard_id)
@@ -96,7 +96,7 @@ class EmbeddedStore:
         return [(item.key, item.value) for item in items if item.key != FENCE_ROW]
 
     async def _readable_shard(self) -> HostedShard:
-        while not (shard := locate_primary(self._host, self._key)).is_serving:
+        while not (shard := locate_primary(self._host, key_hash(self._key))).is_serving:
             await self._host.changed()
         if not shard.may_read():
             await shard.barrier()
@@ -115,10 +115,7 @@ class EmbeddedStore:
         if shard.in_sync_count < 2:
             # A record that cannot be applied to the last copy would stop the shard for all its users.
             _read(shard, lambda reader: reader.check_readable(self._key, rows))
-        record = replication_pb2.Effects(user=self._key)
-        for key, value in rows.items():
-            record.effects.add(key=key, value=value)
-        await shard.submit(record.SerializeToString())
+        await shard.submit(encode_record(self._key, rows))
         self._check_replicas(shard)
 
     def _check_replicas(self, shard: HostedShard) -> None:

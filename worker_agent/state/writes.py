@@ -20,7 +20,7 @@ A write that changes a log depends on the applied rows, like a conditional one, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from coordinator.api.v1 import replication_pb2, state_pb2
@@ -52,7 +52,7 @@ from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 MUTATIONS_MAX = 1_000
 HIDDEN_MUTATIONS_MAX = 2_000
-"""With `include_hidden`. A task commits its 900 keys with its journal, schedules, outbox and taken messages."""
+"""With `include_hidden`. A task commits its 900 keys with its schedules."""
 WRITE_BYTES_MAX = 8 << 20
 """Limit on the keys and values of one write, which shares a replication message of at most 16 MiB."""
 KEYS_READ_MAX = 1_000
@@ -105,10 +105,15 @@ class Overlay:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Submit `payload` now and add `write` to the overlay."""
+    """Submit `rows` now and add `write` to the overlay."""
 
-    payload: bytes
+    rows: dict[str, bytes | None]
     write: PendingWrite
+
+    @property
+    def payload(self) -> bytes:
+        """The log record."""
+        return encode_record(self.write.user, self.rows, self.write.request_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,9 +291,15 @@ def _accept(write: PendingWrite, rows: dict[str, bytes | None], log_write: logs.
         write = replace(
             write, keys=write.keys.union(log_write.rows), needs_upkeep=write.needs_upkeep or log_write.has_trash
         )
-    effects = [replication_pb2.Effect(key=key, value=value) for key, value in rows.items()]
-    record = replication_pb2.Effects(user=write.user, effects=effects, request_id=write.request_id)
-    return Accept(record.SerializeToString(), write)
+    return Accept(rows, write)
+
+
+def encode_record(user: str, rows: Mapping[str, bytes | None], request_id: str = "") -> bytes:
+    """Return the log record that stores some rows of a user, and deletes those whose value is None."""
+    record = replication_pb2.Effects(user=user, request_id=request_id)
+    for key, value in rows.items():
+        record.effects.add(key=key, value=value)
+    return record.SerializeToString()
 
 
 def _conflict(user: str, conditional: Sequence[state_pb2.Mutation], reader: Reader) -> VersionConflict | None:
@@ -354,8 +365,6 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
     count = len(request.mutations)
     if request.sweeps_logs and (count or not request.include_hidden):
         raise InvalidRequest("sweeps_logs is for workers only; leave it unset")
-    if len(request.task_name) > KEY_BYTES_MAX:
-        raise InvalidRequest(f"a task name must have at most {KEY_BYTES_MAX} characters")
     count_max = HIDDEN_MUTATIONS_MAX if request.include_hidden else MUTATIONS_MAX
     if not request.sweeps_logs and not 1 <= count <= count_max:
         raise InvalidRequest(f"a write must have 1 to {count_max} mutations, got {count}")

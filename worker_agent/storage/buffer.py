@@ -249,6 +249,13 @@ class BufferedReader:
         items += [StateItem(*row) for row in live[:limit]]
         return sorted(items, key=lambda item: item.key)[:limit]
 
+    def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
+        rows = self._users[user].rows if user in self._users else {}
+        rows = {key: row for key, row in rows.items() if key < before_key and key.startswith(prefix)}
+        items = self._stored.scan_back(user, before_key, prefix, limit, skipped=rows)
+        items += [StateItem(key, value, version) for key, (version, value) in rows.items() if value is not None]
+        return sorted(items, key=lambda item: item.key, reverse=True)[:limit]
+
     def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
         rows = self._users[user].rows if user in self._users else {}
         rows = {key: row for key, row in rows.items() if key >= from_key and key.startswith(prefix)}

@@ -125,6 +125,10 @@ class Reader(Protocol):
         """Return up to `limit` items with the given prefix, starting at `from_key`, in UTF-8 byte order."""
         ...
 
+    def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
+        """Return up to `limit` items with the given prefix that precede `before_key`, the last one first."""
+        ...
+
     def size(self, user: str) -> UserSize:
         """Return a user's key count and total size."""
         ...

@@ -22,6 +22,7 @@ _SCAN = (
     "SELECT key, version, value, digest FROM entries"
     " WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND value IS NOT NULL ORDER BY key LIMIT ?"
 )
+_SCAN_BACK = _SCAN.replace("ORDER BY key", "ORDER BY key DESC")
 _RANGE = "FROM entries WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND length(value) IS NOT NULL"
 _KEYS = f"SELECT key {_RANGE} ORDER BY key LIMIT ?"
 _RANGE_SIZE = f"SELECT count(*), coalesce(sum(length(key) + length(value)), 0) {_RANGE}"
@@ -103,12 +104,25 @@ class StoreReader:
 
     def scan(self, user: str, from_key: str, prefix: str, limit: int, skipped: Collection[str] = ()) -> list[StateItem]:
         """Return up to `limit` items with the given prefix, from `from_key` on in byte order, except `skipped` keys."""
-        name, start = user.encode(), prefix.encode()
+        start = prefix.encode()
+        # 0xff never occurs in UTF-8, so prefix + 0xff sorts after every key with that prefix.
+        return self._scan(_SCAN, user, (max(start, from_key.encode()), start + b"\xff"), limit, skipped)
+
+    def scan_back(
+        self, user: str, before_key: str, prefix: str, limit: int, skipped: Collection[str] = ()
+    ) -> list[StateItem]:
+        """Like `scan`, but return the items that precede `before_key`, the last one first."""
+        start = prefix.encode()
+        return self._scan(_SCAN_BACK, user, (start, min(before_key.encode(), start + b"\xff")), limit, skipped)
+
+    def _scan(
+        self, query: str, user: str, bounds: tuple[bytes, bytes], limit: int, skipped: Collection[str]
+    ) -> list[StateItem]:
+        name = user.encode()
         items: list[StateItem] = []
         with translate_errors(self._path):
-            # 0xff never occurs in UTF-8, so prefix + 0xff sorts after every key with that prefix.
-            where = (user_hash(name), name, max(start, from_key.encode()), start + b"\xff", limit + len(skipped))
-            with closing(self._connection.execute(_SCAN, where)) as rows:
+            where = (user_hash(name), name, *bounds, limit + len(skipped))
+            with closing(self._connection.execute(query, where)) as rows:
                 for key, version, value, digest in rows:
                     if len(items) == limit:
                         break

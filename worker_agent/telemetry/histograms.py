@@ -44,7 +44,7 @@ class HistogramReporter(Collector):
                     self._model_totals[pool, task_class, milestone][bucket] += count
             source.clear()
         # Sending with the other metrics bounds the leader's work for a thousand instances.
-        if self._unsent and (heartbeat.samples or heartbeat.partition_samples):
+        if self._unsent and (heartbeat.samples or heartbeat.HasField("dispatcher")):
             heartbeat.histograms.process = self._process
             heartbeat.histograms.histograms.extend(encode(key, self._slices[key]) for key in self._unsent)
             self._unsent.clear()

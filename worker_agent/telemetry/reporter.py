@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Protocol
 
-from coordinator.api.v1.metrics_pb2 import PartitionSamples
-from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.api.v1.metrics_pb2 import DispatcherSamples
+from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
 from coordinator.common.model import Clock
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
@@ -23,8 +24,16 @@ from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.telemetry.resources import ResourceSampler
 
 FIRST_SAMPLE_S = 2.0
-PARTITIONS_INTERVAL_S_MIN = 0.4
+DISPATCHER_INTERVAL_S_MIN = 0.4
 UNANSWERED_MAX = 100
+
+
+class Dispatcher(Protocol):
+    """What the worker's dispatcher exchanges with the leader."""
+
+    def samples(self) -> DispatcherSamples | None: ...
+
+    def on_lease_grant(self, grant: LeaseGrant) -> None: ...
 
 
 class MetricsReporter:
@@ -34,7 +43,7 @@ class MetricsReporter:
         self,
         clock: Clock,
         recorded: RecordedMetrics,
-        partitions: Callable[[], Iterable[PartitionSamples]],
+        dispatcher: Dispatcher,
         certificate_expires_ms: Callable[[], int],
         users_near_limit: Callable[[], int],
         histograms: HistogramReporter,
@@ -42,14 +51,14 @@ class MetricsReporter:
         self._clock = clock
         self._recorded = recorded
         self._histograms = histograms
-        self._partitions = partitions
+        self._dispatcher = dispatcher
         self._certificate_expires_ms = certificate_expires_ms
         self._users_near_limit = users_near_limit
         self.resources: dict[str, float] = {}
         """The latest system metrics."""
         self._notes: dict[str, str] = {}
         self._has_news = False
-        self._partitions_due_s = -math.inf
+        self._dispatcher_due_s = -math.inf
         self._sent_at_s: dict[int, float] = {}
         self._round_trips_ms: list[float] = []
 
@@ -87,14 +96,16 @@ class MetricsReporter:
             samples[THIS_NODE].values.update(self.resources)
             samples[THIS_NODE].notes.update(self._notes)
             heartbeat.samples.extend(sample.to_proto(subject) for subject, sample in samples.items())
-        if is_new_session or now_s >= self._partitions_due_s:
-            self._partitions_due_s = now_s + PARTITIONS_INTERVAL_S_MIN
-            heartbeat.partition_samples.extend(self._partitions())
+        if is_new_session or now_s >= self._dispatcher_due_s:
+            self._dispatcher_due_s = now_s + DISPATCHER_INTERVAL_S_MIN
+            if dispatched := self._dispatcher.samples():
+                heartbeat.dispatcher.CopyFrom(dispatched)
         self._histograms.on_heartbeat(heartbeat)
         self._sent_at_s[heartbeat.sequence] = self._clock.monotonic()
 
-    def on_lease_grant(self, sequence: int) -> None:
-        """Record the round trip of a heartbeat."""
+    def on_lease_grant(self, grant: LeaseGrant) -> None:
+        """Record the round trip of a heartbeat, and pass on the answer to the dispatcher's samples."""
+        self._dispatcher.on_lease_grant(grant)
         self._histograms.on_lease_grant()
-        if (sent_at_s := self._sent_at_s.pop(sequence, None)) is not None:
+        if (sent_at_s := self._sent_at_s.pop(grant.heartbeat_sequence, None)) is not None:
             self._round_trips_ms.append((self._clock.monotonic() - sent_at_s) * 1000)

@@ -17,8 +17,7 @@ from worker_agent.state.core import StateCore
 from worker_agent.state.operations import CALL_TIMEOUT_S, request_deadline_s
 from worker_agent.state.routing import Scope
 from worker_agent.state.writes import check_user
-from worker_agent.tasks.dispatcher.host import Dispatchers
-from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.owner.host import Owners
 from worker_agent.users.export import export_user
 from worker_agent.users.rows import erase_step
 
@@ -33,26 +32,23 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     def __init__(
         self,
         core: StateCore,
-        journals: Journals,
         blobs: BlobRows,
-        dispatchers: Dispatchers,
+        owners: Owners,
         sdk: SdkSettings,
         forget: Callable[[str], Awaitable[None]] | None,
     ) -> None:
         self._core = core
-        self._journals = journals
         self._blobs = blobs
-        self._dispatchers = dispatchers
+        self._owners = owners
         self._sdk = sdk
         self._forget = forget
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
         _check(user := request.user, request.above)
-        self._dispatchers.task_id_key()  # Raises NotPrimary until the cluster's time is known.
-        await self._blobs.scan(user, TRASH, limit=1)  # Raises NotPrimary unless the user is served here.
+        await self._owners.at(key_hash(user))
         loop = asyncio.get_running_loop()
         end_s = loop.time() + WORK_S
-        while not (generation := await erase_step(self._journals, user, request.above)):
+        while not (generation := await erase_step(self._core.send, user, request.above, self._blobs.clock.wall_ms())):
             if loop.time() >= end_s:
                 return user_pb2.EraseUserResponse()
         response = user_pb2.EraseUserResponse(generation=generation)
@@ -70,13 +66,6 @@ class UserService(user_pb2_grpc.UserServiceServicer):
                 if response.bucket_problem:
                     return response
         return response
-
-    async def EraseUserTasks(
-        self, request: user_pb2.EraseUserTasksRequest, context: Context
-    ) -> user_pb2.EraseUserTasksResponse:
-        _check(request.user, request.generation)
-        dispatcher = await self._dispatchers.get(request.partition)
-        return await dispatcher.erase_user(request.user, request.generation, WORK_S)
 
     async def EraseUserCache(
         self, request: user_pb2.EraseUserCacheRequest, context: Context

@@ -173,7 +173,7 @@ class PipelineStage(_message.Message):
     parameter: _builtins.str
     """The argument that receives the previous stage's result. If empty, that result is the arguments object."""
     buffer: _builtins.int
-    """Items that may wait for this stage, per partition; 0 means 100."""
+    """Items that may wait for this stage; 0 means 100."""
     def __init__(
         self,
         *,
@@ -446,52 +446,10 @@ class Catalog(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class PartitionsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    @_typing.final
-    class FormerPoolsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        @_builtins.property
-        def value(self) -> Global___FormerPools: ...
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: Global___FormerPools | None = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     TASKS_FIELD_NUMBER: _builtins.int
     PIPELINES_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
-    PARTITIONS_FIELD_NUMBER: _builtins.int
-    FORMER_POOLS_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def tasks(self) -> _containers.MessageMap[_builtins.str, Global___TaskDefinition]:
         """By name."""
@@ -505,12 +463,8 @@ class Catalog(_message.Message):
         """By worker id."""
 
     @_builtins.property
-    def partitions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The number of partitions of every known pool. Fixed when the pool is first registered."""
-
-    @_builtins.property
-    def former_pools(self) -> _containers.MessageMap[_builtins.str, Global___FormerPools]:
-        """By the name of a task or pipeline that has moved or has been deleted."""
+    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Every pool that has been registered, sorted."""
 
     def __init__(
         self,
@@ -518,40 +472,15 @@ class Catalog(_message.Message):
         tasks: _abc.Mapping[_builtins.str, Global___TaskDefinition] | None = ...,
         pipelines: _abc.Mapping[_builtins.str, Global___PipelineDefinition] | None = ...,
         instances: _abc.Mapping[_builtins.str, Global___AppInstance] | None = ...,
-        partitions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        former_pools: _abc.Mapping[_builtins.str, Global___FormerPools] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_pools", b"former_pools", "instances", b"instances", "partitions", b"partitions", "pipelines", b"pipelines", "tasks", b"tasks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Catalog: _TypeAlias = Catalog  # noqa: Y015
-
-@_typing.final
-class FormerPools(_message.Message):
-    """The pools that a name has left. They may still hold its tasks."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    POOLS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sorted."""
-
-    def __init__(
-        self,
-        *,
         pools: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "pipelines", b"pipelines", "pools", b"pools", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FormerPools: _TypeAlias = FormerPools  # noqa: Y015
+Global___Catalog: _TypeAlias = Catalog  # noqa: Y015
 
 @_typing.final
 class GetCatalogRequest(_message.Message):
@@ -685,26 +614,16 @@ class PoolDefinition(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
-    PARTITIONS_FIELD_NUMBER: _builtins.int
-    FORMER_NAMES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name."""
-    partitions: _builtins.int
-    """The number of dispatchers."""
-    @_builtins.property
-    def former_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The tasks and pipelines that have left it, sorted."""
-
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
-        partitions: _builtins.int = ...,
-        former_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["former_names", b"former_names", "name", b"name", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -716,36 +635,11 @@ class RegisterApp(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class PartitionsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     APP_FIELD_NUMBER: _builtins.int
-    PARTITIONS_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def app(self) -> Global___RegisterAppRequest:
         """What the instance offers."""
-
-    @_builtins.property
-    def partitions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Configured partition counts by pool. Ignored for pools that exist."""
 
     @_builtins.property
     def terms(self) -> _enrolment_types_pb2.WorkerTerms:
@@ -755,12 +649,11 @@ class RegisterApp(_message.Message):
         self,
         *,
         app: Global___RegisterAppRequest | None = ...,
-        partitions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         terms: _enrolment_types_pb2.WorkerTerms | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "partitions", b"partitions", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "terms", b"terms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

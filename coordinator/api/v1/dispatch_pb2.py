@@ -23,70 +23,91 @@ _sym_db = _symbol_database.Default()
 
 
 from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_catalog__pb2
+from coordinator.api.v1 import cluster_pb2 as coordinator_dot_api_dot_v1_dot_cluster__pb2
+from coordinator.api.v1 import journal_pb2 as coordinator_dot_api_dot_v1_dot_journal__pb2
+from coordinator.api.v1 import state_pb2 as coordinator_dot_api_dot_v1_dot_state__pb2
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"]\n\x15\x46indMovedTasksRequest\x12\x31\n\x05tasks\x18\x01 \x03(\x0b\x32\".coordinator.api.v1.TaskSubmission\x12\x11\n\tpartition\x18\x02 \x01(\t\"?\n\x0eGetLineRequest\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\"N\n\x0fGetLineResponse\x12\x10\n\x08has_task\x18\x01 \x01(\x08\x12\x12\n\nis_running\x18\x02 \x01(\x08\x12\x15\n\rawaits_result\x18\x03 \x01(\x08\"=\n\tMovedTask\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nhas_record\x18\x02 \x01(\x08\x12\x10\n\x08has_line\x18\x03 \x01(\x08\"F\n\x16\x46indMovedTasksResponse\x12,\n\x05tasks\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.MovedTask\"6\n\x14GetTaskStatesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\x12\x11\n\tpartition\x18\x02 \x01(\t\"\xac\x01\n\x15GetTaskStatesResponse\x12\x45\n\x06states\x18\x01 \x03(\x0b\x32\x35.coordinator.api.v1.GetTaskStatesResponse.StatesEntry\x1aL\n\x0bStatesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12,\n\x05value\x18\x02 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState:\x02\x38\x01\".\n\nAttemptRef\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\xa0\x01\n\rExecutorHello\x12\x11\n\tpartition\x18\x01 \x01(\t\x12\x13\n\x0binstance_id\x18\x02 \x01(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\t\x12\x12\n\ntask_names\x18\x04 \x03(\t\x12,\n\x04held\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x10\n\x07\x61\x64\x64ress\x18\x92\t \x01(\t\"M\n\x0cHolderRecord\x12\x13\n\x0bincarnation\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x17\n\x0frenewed_unix_ms\x18\x03 \x01(\x03\"\x86\x02\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x15\n\x0cis_stateless\x18\xd5\x05 \x01(\x08\x12\x14\n\x0b\x65xtra_slots\x18\xba\x04 \x01(\r\x12\x14\n\x0b\x61pp_version\x18\xb0\t \x01(\t\"\xb6\x04\n\rAttemptResult\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x33\n\x07outcome\x18\x03 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x0f\n\x07outputs\x18\x08 \x01(\r\x12\x19\n\x11submitted_unix_ms\x18\t \x01(\x03\x12\x14\n\x0cunused_steps\x18\n \x03(\t\x12\x15\n\rretry_after_s\x18\x07 \x01(\x01\x12\x34\n\x08throttle\x18\x8c\x01 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x0f\n\x06tokens\x18\xd2\x01 \x01(\x01\x12\x11\n\x08\x63ost_usd\x18\xb4\x06 \x01(\x01\x12\x17\n\x0eunpriced_calls\x18\xb5\x06 \x01(\r\x12\x16\n\routput_tokens\x18\xfe\x08 \x01(\x01\x12\x14\n\x0bsteps_aside\x18\x80\x05 \x01(\x08\x12\x10\n\x07isolate\x18\xe4\x05 \x01(\x08\x12\x30\n\x04wait\x18\xd8\x04 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x19\n\x10\x63onsumed_signals\x18\xd9\x04 \x03(\t\x12\x18\n\ngeneration\x18\xbc\x05 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\x0cis_journaled\x18\xa6\x08 \x01(\x08\x12\x16\n\ris_child_late\x18\xa6\t \x01(\x08\x42\r\n\x0b_generation\"\x9c\x01\n\x0c\x41ttemptPause\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x04wait\x18\x03 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x0f\n\x07is_idle\x18\x04 \x01(\x08\x12\x10\n\x08\x63onsumed\x18\x05 \x03(\t\x12\x16\n\x0ehas_progressed\x18\x06 \x01(\x08\"\xaa\x01\n\rAttemptTiming\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x17\n\x0fstarted_unix_ms\x18\x03 \x01(\x03\x12\x0f\n\x07idle_ms\x18\x04 \x01(\x03\x12\x1a\n\x12idle_since_unix_ms\x18\x05 \x01(\x03\x12\x1b\n\x12progressed_unix_ms\x18\xa4\x08 \x01(\x03\x12\x14\n\x0b\x61pp_version\x18\xb0\t \x01(\t\"v\n\rAttemptNotice\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x07signals\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x04 \x01(\x08\"=\n\nWaitReport\x12/\n\x08\x61ttempts\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.TaskWaits\"\x9e\x03\n\rExecutorFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.ExecutorHello\x12\x32\n\x06status\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x33\n\x07timings\x18\xc8\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptTiming\x12/\n\x07\x65mitted\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x31\n\x06pauses\x18\xd8\x04 \x03(\x0b\x32 .coordinator.api.v1.AttemptPause\x12\x32\n\x07results\x18\x06 \x03(\x0b\x32!.coordinator.api.v1.AttemptResult\x12\x15\n\x0cpool_pause_s\x18\x8c\x01 \x01(\x01\x12.\n\x05waits\x18\x90\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.WaitReport\"\x97\x06\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\ttimeout_s\x18\x07 \x01(\x01\x12K\n\rtrace_context\x18\t \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\n \x01(\x03\x12\x37\n\x0cpriority_max\x18\xfe\x03 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x11\n\x08schedule\x18\xc6\x05 \x01(\t\x12\x0f\n\x07isolate\x18\x14 \x01(\x08\x12\x13\n\x0brun_unix_ms\x18\x15 \x01(\x03\x12\x10\n\x08is_keyed\x18\x16 \x01(\x08\x12\x11\n\tcaller_id\x18\x17 \x01(\t\x12\x11\n\tparent_id\x18\x18 \x01(\t\x12\x14\n\x0c\x61ttempts_max\x18\x19 \x01(\r\x12\x36\n\x08pipeline\x18\x1a \x01(\x0b\x32$.coordinator.api.v1.PipelinePosition\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\x1b \x01(\x03\x12\x0e\n\x05grant\x18\x92\x04 \x01(\x0c\x12\x11\n\x08user_key\x18\xd0\x05 \x01(\x0c\x12\x12\n\thas_moved\x18\xa7\x08 \x01(\x08\x12\x30\n\x07signals\x18\xd8\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x11\n\x08restarts\x18\x80\x05 \x01(\r\x12\x13\n\ngeneration\x18\xbc\x05 \x01(\x04\x12\x13\n\nis_resumed\x18\x86\x08 \x01(\x08\x12\x18\n\x0f\x63laimed_unix_ms\x18\x92\t \x01(\x03\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"h\n\x13\x41ttemptInterruption\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12/\n\x05\x63\x61use\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.Interruption\"\xee\x03\n\x0f\x44ispatcherFrame\x12\x0f\n\x07lease_s\x18\x01 \x01(\x01\x12\x13\n\x0bheartbeat_s\x18\x02 \x01(\x01\x12\x33\n\x0bresult_acks\x18\x04 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12/\n\x07revoked\x18\x05 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12\x37\n\x0b\x61ssignments\x18\x06 \x03(\x0b\x32\".coordinator.api.v1.TaskAssignment\x12/\n\x07\x63\x61ncels\x18\x07 \x03(\x0b\x32\x1e.coordinator.api.v1.AttemptRef\x12@\n\x06grants\x18\x92\x04 \x03(\x0b\x32/.coordinator.api.v1.DispatcherFrame.GrantsEntry\x12\x33\n\x07notices\x18\xd8\x04 \x03(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12?\n\rinterruptions\x18\x80\x05 \x03(\x0b\x32\'.coordinator.api.v1.AttemptInterruption\x1a-\n\x0bGrantsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\x8a\x03\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.ExecutorFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12\x64\n\rGetTaskStates\x12(.coordinator.api.v1.GetTaskStatesRequest\x1a).coordinator.api.v1.GetTaskStatesResponse\x12g\n\x0e\x46indMovedTasks\x12).coordinator.api.v1.FindMovedTasksRequest\x1a*.coordinator.api.v1.FindMovedTasksResponse\x12R\n\x07GetLine\x12\".coordinator.api.v1.GetLineRequest\x1a#.coordinator.api.v1.GetLineResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/dispatch.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a coordinator/api/v1/cluster.proto\x1a coordinator/api/v1/journal.proto\x1a\x1e\x63oordinator/api/v1/state.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"\xe3\x03\n\rInstanceFrame\x12\x30\n\x05hello\x18\x01 \x01(\x0b\x32!.coordinator.api.v1.InstanceHello\x12-\n\x06offers\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.PoolOffer\x12+\n\x05loads\x18\x03 \x03(\x0b\x32\x1c.coordinator.api.v1.PoolLoad\x12\x34\n\x08messages\x18\x04 \x03(\x0b\x32\".coordinator.api.v1.AttemptMessage\x12\x0e\n\x06sent_s\x18\x05 \x01(\x01\x12\x14\n\x0cis_heartbeat\x18\t \x01(\x08\x12\x0c\n\x04held\x18\x06 \x03(\x06\x12=\n\x06strays\x18\x07 \x03(\x0b\x32-.coordinator.api.v1.InstanceFrame.StraysEntry\x12=\n\x06pauses\x18\x08 \x03(\x0b\x32-.coordinator.api.v1.InstanceFrame.PausesEntry\x1a-\n\x0bStraysEntry\x12\x0b\n\x03key\x18\x01 \x01(\x06\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a-\n\x0bPausesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x01:\x02\x38\x01\"J\n\rInstanceHello\x12\x13\n\x0binstance_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"a\n\tPoolOffer\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x12\n\ntask_names\x18\x02 \x03(\t\x12\x32\n\x06status\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.InstanceStatus\"\xee\x01\n\x0eInstanceStatus\x12\r\n\x05slots\x18\x01 \x01(\r\x12\x13\n\x0bis_draining\x18\x02 \x01(\x08\x12\x0e\n\x06health\x18\x03 \x01(\t\x12\x15\n\rhealth_reason\x18\x04 \x01(\t\x12\x0e\n\x06weight\x18\x05 \x01(\x01\x12\x13\n\x0b\x63pu_percent\x18\x06 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x07 \x01(\x01\x12\x13\n\x0bthinking_ms\x18\x08 \x01(\x01\x12\x14\n\x0cis_dedicated\x18\t \x01(\x08\x12\x14\n\x0cis_stateless\x18\n \x01(\x08\x12\x13\n\x0b\x61pp_version\x18\x0b \x01(\t\"p\n\x08PoolLoad\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x0c\n\x04\x66ree\x18\x02 \x01(\r\x12\x12\n\nunreserved\x18\x03 \x01(\r\x12\x0c\n\x04\x62usy\x18\x04 \x01(\r\x12\x13\n\x0b\x61ssignments\x18\x05 \x01(\x04\x12\x11\n\tis_shared\x18\x06 \x01(\x08\"\xf8\x01\n\x0e\x41ttemptMessage\x12\x12\n\nattempt_id\x18\x01 \x01(\x06\x12\x31\n\x05write\x18\x02 \x01(\x0b\x32 .coordinator.api.v1.AttemptWriteH\x00\x12\x35\n\x07request\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.AttemptRequestH\x00\x12\x33\n\x06report\x18\x04 \x01(\x0b\x32!.coordinator.api.v1.AttemptReportH\x00\x12\x15\n\x0bis_declined\x18\x05 \x01(\x08H\x00\x12\x14\n\nis_unknown\x18\x06 \x01(\x08H\x00\x42\x06\n\x04kind\"\xa8\x02\n\x0c\x41ttemptWrite\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0f\n\x07is_lazy\x18\x02 \x01(\x08\x12\r\n\x05steps\x18\x03 \x03(\x0c\x12\r\n\x05lines\x18\x04 \x03(\x0c\x12\x31\n\x07outputs\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.JournalEntry\x12\x10\n\x08\x63onsumed\x18\x06 \x03(\t\x12\x30\n\x07\x63hanges\x18\x07 \x01(\x0b\x32\x1f.coordinator.api.v1.TurnChanges\x12\x31\n\x06result\x18\x08 \x01(\x0b\x32!.coordinator.api.v1.AttemptResult\x12/\n\x05usage\x18\t \x01(\x0b\x32 .coordinator.api.v1.AttemptUsage\"\xf6\x01\n\x0bTurnChanges\x12/\n\tmutations\x18\x01 \x03(\x0b\x32\x1c.coordinator.api.v1.Mutation\x12\r\n\x05taken\x18\x02 \x03(\t\x12\x41\n\tschedules\x18\x03 \x03(\x0b\x32..coordinator.api.v1.TurnChanges.SchedulesEntry\x12\x32\n\x08\x63hildren\x18\x04 \x03(\x0b\x32 .coordinator.api.v1.ChildRequest\x1a\x30\n\x0eSchedulesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"_\n\x0c\x41ttemptUsage\x12\x0e\n\x06tokens\x18\x01 \x01(\x01\x12\x15\n\routput_tokens\x18\x02 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x03 \x01(\x01\x12\x16\n\x0eunpriced_calls\x18\x04 \x01(\r\"\xb3\x02\n\rAttemptResult\x12\x33\n\x07outcome\x18\x01 \x01(\x0e\x32\".coordinator.api.v1.AttemptOutcome\x12\x0e\n\x06result\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x14\n\x0cunused_steps\x18\x04 \x03(\t\x12\x15\n\rretry_after_s\x18\x05 \x01(\x01\x12\x33\n\x08throttle\x18\x06 \x01(\x0e\x32!.coordinator.api.v1.ThrottleScope\x12\x13\n\x0bsteps_aside\x18\x07 \x01(\x08\x12\x0f\n\x07isolate\x18\x08 \x01(\x08\x12/\n\x04wait\x18\t \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\x12\x15\n\ris_child_late\x18\n \x01(\x08\"\xb7\x01\n\rAttemptReport\x12\x17\n\x0fstarted_unix_ms\x18\x01 \x01(\x03\x12\x0f\n\x07idle_ms\x18\x02 \x01(\x03\x12\x1a\n\x12idle_since_unix_ms\x18\x03 \x01(\x03\x12\x1a\n\x12progressed_unix_ms\x18\x04 \x01(\x03\x12\x13\n\x0b\x61pp_version\x18\x05 \x01(\t\x12/\n\x04wait\x18\x06 \x01(\x0b\x32!.coordinator.api.v1.WakeCondition\"\x9b\x03\n\x0e\x41ttemptRequest\x12\x0e\n\x06number\x18\x01 \x01(\r\x12/\n\x04read\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.ReadRequestH\x00\x12/\n\x04scan\x18\x03 \x01(\x0b\x32\x1f.coordinator.api.v1.ScanRequestH\x00\x12\x15\n\x0bsteps_after\x18\x04 \x01(\rH\x00\x12\x17\n\routputs_after\x18\x05 \x01(\rH\x00\x12\x31\n\x05\x63hild\x18\x06 \x01(\x0b\x32 .coordinator.api.v1.ChildRequestH\x00\x12\x37\n\x06signal\x18\x07 \x01(\x0b\x32%.coordinator.api.v1.SignalTaskRequestH\x00\x12\x13\n\tresult_of\x18\x08 \x01(\tH\x00\x12/\n\x04take\x18\t \x01(\x0b\x32\x1f.coordinator.api.v1.TakeRequestH\x00\x12\x16\n\x0cis_withdrawn\x18\n \x01(\x08H\x00\x12\x15\n\x0b\x63hecks_room\x18\x0b \x01(\x08H\x00\x42\x06\n\x04kind\"[\n\x0c\x43hildRequest\x12\x36\n\nsubmission\x18\x01 \x01(\x0b\x32\".coordinator.api.v1.TaskSubmission\x12\x13\n\x0bis_detached\x18\x02 \x01(\x08\"D\n\x0bTakeRequest\x12\x14\n\x0crecorded_ids\x18\x01 \x03(\t\x12\x0c\n\x04room\x18\x02 \x01(\r\x12\x11\n\tknown_ids\x18\x03 \x03(\t\"\xc0\x01\n\x0f\x44ispatcherFrame\x12\x32\n\x08messages\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.OwnerMessage\x12\x37\n\rconfirmations\x18\x02 \x03(\x0b\x32 .coordinator.api.v1.Confirmation\x12/\n\x07\x64\x65mands\x18\x03 \x03(\x0b\x32\x1e.coordinator.api.v1.PoolDemand\x12\x0f\n\x07heard_s\x18\x04 \x01(\x01\"3\n\x0c\x43onfirmation\x12\x0e\n\x06sent_s\x18\x01 \x01(\x01\x12\x13\n\x0b\x61ttempt_ids\x18\x02 \x03(\x06\"\x98\x01\n\nPoolDemand\x12\x0c\n\x04pool\x18\x01 \x01(\t\x12\x32\n\x08priority\x18\x02 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\r\n\x05users\x18\x03 \x01(\x01\x12\r\n\x05tasks\x18\x04 \x01(\r\x12\x12\n\nis_overdue\x18\x05 \x01(\x08\x12\x16\n\x0ereserved_slots\x18\x06 \x01(\r\"\x84\x02\n\x0cOwnerMessage\x12\x12\n\nattempt_id\x18\x01 \x01(\x06\x12\x38\n\nassignment\x18\x02 \x01(\x0b\x32\".coordinator.api.v1.TaskAssignmentH\x00\x12\r\n\x03\x61\x63k\x18\x03 \x01(\rH\x00\x12\x11\n\x07reclaim\x18\x04 \x01(\rH\x00\x12\x31\n\x05reply\x18\x05 \x01(\x0b\x32 .coordinator.api.v1.AttemptReplyH\x00\x12\x33\n\x06notice\x18\x06 \x01(\x0b\x32!.coordinator.api.v1.AttemptNoticeH\x00\x12\x14\n\nrevocation\x18\x07 \x01(\tH\x00\x42\x06\n\x04kind\"\xea\x04\n\x0eTaskAssignment\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04user\x18\x04 \x01(\t\x12\x11\n\targuments\x18\x05 \x01(\t\x12\x32\n\x08priority\x18\x06 \x01(\x0e\x32 .coordinator.api.v1.TaskPriority\x12\x0c\n\x04pool\x18\x07 \x01(\t\x12\x11\n\ttimeout_s\x18\x08 \x01(\x01\x12\x18\n\x10\x64\x65\x61\x64line_unix_ms\x18\t \x01(\x03\x12K\n\rtrace_context\x18\n \x03(\x0b\x32\x34.coordinator.api.v1.TaskAssignment.TraceContextEntry\x12\x19\n\x11submitted_unix_ms\x18\x0b \x01(\x03\x12\x0f\n\x07isolate\x18\x0c \x01(\x08\x12\x10\n\x08restarts\x18\r \x01(\r\x12\x12\n\ngeneration\x18\x0e \x01(\x04\x12\r\n\x05grant\x18\x0f \x01(\x0c\x12\x10\n\x08user_key\x18\x10 \x01(\x0c\x12\r\n\x05steps\x18\x11 \x01(\r\x12\x0f\n\x07outputs\x18\x12 \x01(\r\x12\x0f\n\x07journal\x18\x13 \x03(\x0c\x12\x11\n\tlog_bytes\x18\x14 \x01(\x04\x12\x13\n\x0bmay_be_full\x18\x15 \x01(\x08\x12\x31\n\x06notice\x18\x16 \x01(\x0b\x32!.coordinator.api.v1.AttemptNotice\x12\x17\n\x0f\x63laimed_unix_ms\x18\x17 \x01(\x03\x1a\x33\n\x11TraceContextEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xe8\x01\n\x0c\x41ttemptReply\x12\x0e\n\x06number\x18\x01 \x01(\r\x12.\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.ErrorDetail\x12.\n\x04read\x18\x03 \x01(\x0b\x32 .coordinator.api.v1.ReadResponse\x12.\n\x04scan\x18\x04 \x01(\x0b\x32 .coordinator.api.v1.ScanResponse\x12\x0f\n\x07\x65ntries\x18\x05 \x03(\x0c\x12\'\n\x05tasks\x18\x06 \x03(\x0b\x32\x18.coordinator.api.v1.Task\"\xb1\x01\n\rAttemptNotice\x12/\n\x07signals\x18\x01 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskSignal\x12\x12\n\nmust_yield\x18\x02 \x01(\x08\x12\x14\n\x0cis_cancelled\x18\x03 \x01(\x08\x12\x36\n\x0cinterruption\x18\x04 \x01(\x0b\x32 .coordinator.api.v1.Interruption\x12\r\n\x05grant\x18\x05 \x01(\x0c\"\x84\x02\n\x06Letter\x12\x38\n\nsubmission\x18\x01 \x01(\x0b\x32\".coordinator.api.v1.TaskSubmissionH\x00\x12\x37\n\x06signal\x18\x02 \x01(\x0b\x32%.coordinator.api.v1.SignalTaskRequestH\x00\x12\x10\n\x06\x63\x61ncel\x18\x03 \x01(\tH\x00\x12\x0f\n\x05watch\x18\x04 \x01(\tH\x00\x12\x0e\n\x04wake\x18\x05 \x01(\tH\x00\x12\x11\n\tsender_id\x18\x06 \x01(\t\x12\x16\n\tonly_user\x18\x07 \x01(\tH\x01\x88\x01\x01\x12\x13\n\x0brun_unix_ms\x18\x08 \x01(\x03\x42\x06\n\x04kindB\x0c\n\n_only_user\"O\n\x0e\x44\x65liverRequest\x12\x10\n\x08key_hash\x18\x01 \x01(\x06\x12+\n\x07letters\x18\x02 \x03(\x0b\x32\x1a.coordinator.api.v1.Letter\"D\n\x0f\x44\x65liverResponse\x12\x31\n\x07replies\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.AttemptReply\"%\n\x16GetTaskStatusesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\t\"\x9f\x01\n\nTaskStatus\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12,\n\x05state\x18\x03 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\r\x12\x11\n\twaits_for\x18\x05 \x03(\t\x12\x12\n\nis_in_line\x18\x06 \x01(\x08\x12\x11\n\tparent_id\x18\x07 \x01(\t\"H\n\x17GetTaskStatusesResponse\x12-\n\x05tasks\x18\x01 \x03(\x0b\x32\x1e.coordinator.api.v1.TaskStatus*~\n\rThrottleScope\x12\x1e\n\x1aTHROTTLE_SCOPE_UNSPECIFIED\x10\x00\x12\x17\n\x13THROTTLE_SCOPE_USER\x10\x01\x12\x17\n\x13THROTTLE_SCOPE_POOL\x10\x02\x12\x1b\n\x17THROTTLE_SCOPE_INSTANCE\x10\x03\x32\xa7\x02\n\x0f\x44ispatchService\x12T\n\x06\x41ttach\x12!.coordinator.api.v1.InstanceFrame\x1a#.coordinator.api.v1.DispatcherFrame(\x01\x30\x01\x12R\n\x07\x44\x65liver\x12\".coordinator.api.v1.DeliverRequest\x1a#.coordinator.api.v1.DeliverResponse\x12j\n\x0fGetTaskStatuses\x12*.coordinator.api.v1.GetTaskStatusesRequest\x1a+.coordinator.api.v1.GetTaskStatusesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.dispatch_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._loaded_options = None
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_options = b'8\001'
+  _globals['_INSTANCEFRAME_STRAYSENTRY']._loaded_options = None
+  _globals['_INSTANCEFRAME_STRAYSENTRY']._serialized_options = b'8\001'
+  _globals['_INSTANCEFRAME_PAUSESENTRY']._loaded_options = None
+  _globals['_INSTANCEFRAME_PAUSESENTRY']._serialized_options = b'8\001'
+  _globals['_TURNCHANGES_SCHEDULESENTRY']._loaded_options = None
+  _globals['_TURNCHANGES_SCHEDULESENTRY']._serialized_options = b'8\001'
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._loaded_options = None
   _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_options = b'8\001'
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._loaded_options = None
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_options = b'8\001'
-  _globals['_THROTTLESCOPE']._serialized_start=4181
-  _globals['_THROTTLESCOPE']._serialized_end=4307
-  _globals['_FINDMOVEDTASKSREQUEST']._serialized_start=122
-  _globals['_FINDMOVEDTASKSREQUEST']._serialized_end=215
-  _globals['_GETLINEREQUEST']._serialized_start=217
-  _globals['_GETLINEREQUEST']._serialized_end=280
-  _globals['_GETLINERESPONSE']._serialized_start=282
-  _globals['_GETLINERESPONSE']._serialized_end=360
-  _globals['_MOVEDTASK']._serialized_start=362
-  _globals['_MOVEDTASK']._serialized_end=423
-  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_start=425
-  _globals['_FINDMOVEDTASKSRESPONSE']._serialized_end=495
-  _globals['_GETTASKSTATESREQUEST']._serialized_start=497
-  _globals['_GETTASKSTATESREQUEST']._serialized_end=551
-  _globals['_GETTASKSTATESRESPONSE']._serialized_start=554
-  _globals['_GETTASKSTATESRESPONSE']._serialized_end=726
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_start=650
-  _globals['_GETTASKSTATESRESPONSE_STATESENTRY']._serialized_end=726
-  _globals['_ATTEMPTREF']._serialized_start=728
-  _globals['_ATTEMPTREF']._serialized_end=774
-  _globals['_EXECUTORHELLO']._serialized_start=777
-  _globals['_EXECUTORHELLO']._serialized_end=937
-  _globals['_HOLDERRECORD']._serialized_start=939
-  _globals['_HOLDERRECORD']._serialized_end=1016
-  _globals['_INSTANCESTATUS']._serialized_start=1019
-  _globals['_INSTANCESTATUS']._serialized_end=1281
-  _globals['_ATTEMPTRESULT']._serialized_start=1284
-  _globals['_ATTEMPTRESULT']._serialized_end=1850
-  _globals['_ATTEMPTPAUSE']._serialized_start=1853
-  _globals['_ATTEMPTPAUSE']._serialized_end=2009
-  _globals['_ATTEMPTTIMING']._serialized_start=2012
-  _globals['_ATTEMPTTIMING']._serialized_end=2182
-  _globals['_ATTEMPTNOTICE']._serialized_start=2184
-  _globals['_ATTEMPTNOTICE']._serialized_end=2302
-  _globals['_WAITREPORT']._serialized_start=2304
-  _globals['_WAITREPORT']._serialized_end=2365
-  _globals['_EXECUTORFRAME']._serialized_start=2368
-  _globals['_EXECUTORFRAME']._serialized_end=2782
-  _globals['_TASKASSIGNMENT']._serialized_start=2785
-  _globals['_TASKASSIGNMENT']._serialized_end=3576
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=3525
-  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=3576
-  _globals['_ATTEMPTINTERRUPTION']._serialized_start=3578
-  _globals['_ATTEMPTINTERRUPTION']._serialized_end=3682
-  _globals['_DISPATCHERFRAME']._serialized_start=3685
-  _globals['_DISPATCHERFRAME']._serialized_end=4179
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_start=4134
-  _globals['_DISPATCHERFRAME_GRANTSENTRY']._serialized_end=4179
-  _globals['_DISPATCHSERVICE']._serialized_start=4310
-  _globals['_DISPATCHSERVICE']._serialized_end=4704
+  _globals['_THROTTLESCOPE']._serialized_start=5598
+  _globals['_THROTTLESCOPE']._serialized_end=5724
+  _globals['_INSTANCEFRAME']._serialized_start=223
+  _globals['_INSTANCEFRAME']._serialized_end=706
+  _globals['_INSTANCEFRAME_STRAYSENTRY']._serialized_start=614
+  _globals['_INSTANCEFRAME_STRAYSENTRY']._serialized_end=659
+  _globals['_INSTANCEFRAME_PAUSESENTRY']._serialized_start=661
+  _globals['_INSTANCEFRAME_PAUSESENTRY']._serialized_end=706
+  _globals['_INSTANCEHELLO']._serialized_start=708
+  _globals['_INSTANCEHELLO']._serialized_end=782
+  _globals['_POOLOFFER']._serialized_start=784
+  _globals['_POOLOFFER']._serialized_end=881
+  _globals['_INSTANCESTATUS']._serialized_start=884
+  _globals['_INSTANCESTATUS']._serialized_end=1122
+  _globals['_POOLLOAD']._serialized_start=1124
+  _globals['_POOLLOAD']._serialized_end=1236
+  _globals['_ATTEMPTMESSAGE']._serialized_start=1239
+  _globals['_ATTEMPTMESSAGE']._serialized_end=1487
+  _globals['_ATTEMPTWRITE']._serialized_start=1490
+  _globals['_ATTEMPTWRITE']._serialized_end=1786
+  _globals['_TURNCHANGES']._serialized_start=1789
+  _globals['_TURNCHANGES']._serialized_end=2035
+  _globals['_TURNCHANGES_SCHEDULESENTRY']._serialized_start=1987
+  _globals['_TURNCHANGES_SCHEDULESENTRY']._serialized_end=2035
+  _globals['_ATTEMPTUSAGE']._serialized_start=2037
+  _globals['_ATTEMPTUSAGE']._serialized_end=2132
+  _globals['_ATTEMPTRESULT']._serialized_start=2135
+  _globals['_ATTEMPTRESULT']._serialized_end=2442
+  _globals['_ATTEMPTREPORT']._serialized_start=2445
+  _globals['_ATTEMPTREPORT']._serialized_end=2628
+  _globals['_ATTEMPTREQUEST']._serialized_start=2631
+  _globals['_ATTEMPTREQUEST']._serialized_end=3042
+  _globals['_CHILDREQUEST']._serialized_start=3044
+  _globals['_CHILDREQUEST']._serialized_end=3135
+  _globals['_TAKEREQUEST']._serialized_start=3137
+  _globals['_TAKEREQUEST']._serialized_end=3205
+  _globals['_DISPATCHERFRAME']._serialized_start=3208
+  _globals['_DISPATCHERFRAME']._serialized_end=3400
+  _globals['_CONFIRMATION']._serialized_start=3402
+  _globals['_CONFIRMATION']._serialized_end=3453
+  _globals['_POOLDEMAND']._serialized_start=3456
+  _globals['_POOLDEMAND']._serialized_end=3608
+  _globals['_OWNERMESSAGE']._serialized_start=3611
+  _globals['_OWNERMESSAGE']._serialized_end=3871
+  _globals['_TASKASSIGNMENT']._serialized_start=3874
+  _globals['_TASKASSIGNMENT']._serialized_end=4492
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_start=4441
+  _globals['_TASKASSIGNMENT_TRACECONTEXTENTRY']._serialized_end=4492
+  _globals['_ATTEMPTREPLY']._serialized_start=4495
+  _globals['_ATTEMPTREPLY']._serialized_end=4727
+  _globals['_ATTEMPTNOTICE']._serialized_start=4730
+  _globals['_ATTEMPTNOTICE']._serialized_end=4907
+  _globals['_LETTER']._serialized_start=4910
+  _globals['_LETTER']._serialized_end=5170
+  _globals['_DELIVERREQUEST']._serialized_start=5172
+  _globals['_DELIVERREQUEST']._serialized_end=5251
+  _globals['_DELIVERRESPONSE']._serialized_start=5253
+  _globals['_DELIVERRESPONSE']._serialized_end=5321
+  _globals['_GETTASKSTATUSESREQUEST']._serialized_start=5323
+  _globals['_GETTASKSTATUSESREQUEST']._serialized_end=5360
+  _globals['_TASKSTATUS']._serialized_start=5363
+  _globals['_TASKSTATUS']._serialized_end=5522
+  _globals['_GETTASKSTATUSESRESPONSE']._serialized_start=5524
+  _globals['_GETTASKSTATUSESRESPONSE']._serialized_end=5596
+  _globals['_DISPATCHSERVICE']._serialized_start=5727
+  _globals['_DISPATCHSERVICE']._serialized_end=6022
 # @@protoc_insertion_point(module_scope)

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class DispatchServiceStub:
-    """Served by every worker, for workers only.
+    """Served by shard workers, for workers only.
     """
 
     def __init__(self, channel):
@@ -37,54 +37,41 @@ class DispatchServiceStub:
         """
         self.Attach = channel.stream_stream(
                 '/coordinator.api.v1.DispatchService/Attach',
-                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.SerializeToString,
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.InstanceFrame.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
                 _registered_method=True)
-        self.GetTaskStates = channel.unary_unary(
-                '/coordinator.api.v1.DispatchService/GetTaskStates',
-                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
+        self.Deliver = channel.unary_unary(
+                '/coordinator.api.v1.DispatchService/Deliver',
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverResponse.FromString,
                 _registered_method=True)
-        self.FindMovedTasks = channel.unary_unary(
-                '/coordinator.api.v1.DispatchService/FindMovedTasks',
-                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
-                _registered_method=True)
-        self.GetLine = channel.unary_unary(
-                '/coordinator.api.v1.DispatchService/GetLine',
-                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.FromString,
+        self.GetTaskStatuses = channel.unary_unary(
+                '/coordinator.api.v1.DispatchService/GetTaskStatuses',
+                request_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesResponse.FromString,
                 _registered_method=True)
 
 
 class DispatchServiceServicer:
-    """Served by every worker, for workers only.
+    """Served by shard workers, for workers only.
     """
 
     def Attach(self, request_iterator, context):
-        """Offers slots to a dispatcher, which answers the hello at once. Fails with NotPrimary if it is, or moves, elsewhere.
+        """Opens an instance's stream. It replaces any earlier one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetTaskStates(self, request, context):
-        """Tells the shard that holds some journals whether their tasks still need them.
+    def Deliver(self, request, context):
+        """Applies letters to one user's tasks, in order. Idempotent. Fails with NotPrimary if they have another owner.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FindMovedTasks(self, request, context):
-        """Tells a name's current pool what a former pool has of some submissions. The former pool first learns of the move, so
-        that it accepts none of them afterwards, and fails with Overloaded if it cannot.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetLine(self, request, context):
-        """Tells one pool of a moved serial task whether a user's line in another pool holds that task back.
+    def GetTaskStatuses(self, request, context):
+        """Tells how far some tasks have come, and what they wait for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -95,23 +82,18 @@ def add_DispatchServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Attach': grpc.stream_stream_rpc_method_handler(
                     servicer.Attach,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.FromString,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.InstanceFrame.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.SerializeToString,
             ),
-            'GetTaskStates': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetTaskStates,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.SerializeToString,
+            'Deliver': grpc.unary_unary_rpc_method_handler(
+                    servicer.Deliver,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverResponse.SerializeToString,
             ),
-            'FindMovedTasks': grpc.unary_unary_rpc_method_handler(
-                    servicer.FindMovedTasks,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.SerializeToString,
-            ),
-            'GetLine': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetLine,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.SerializeToString,
+            'GetTaskStatuses': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTaskStatuses,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -122,7 +104,7 @@ def add_DispatchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DispatchService:
-    """Served by every worker, for workers only.
+    """Served by shard workers, for workers only.
     """
 
     @staticmethod
@@ -140,7 +122,7 @@ class DispatchService:
             request_iterator,
             target,
             '/coordinator.api.v1.DispatchService/Attach',
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.ExecutorFrame.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.InstanceFrame.SerializeToString,
             coordinator_dot_api_dot_v1_dot_dispatch__pb2.DispatcherFrame.FromString,
             options,
             channel_credentials,
@@ -153,7 +135,7 @@ class DispatchService:
             _registered_method=True)
 
     @staticmethod
-    def GetTaskStates(request,
+    def Deliver(request,
             target,
             options=(),
             channel_credentials=None,
@@ -166,9 +148,9 @@ class DispatchService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DispatchService/GetTaskStates',
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatesResponse.FromString,
+            '/coordinator.api.v1.DispatchService/Deliver',
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.DeliverResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -180,7 +162,7 @@ class DispatchService:
             _registered_method=True)
 
     @staticmethod
-    def FindMovedTasks(request,
+    def GetTaskStatuses(request,
             target,
             options=(),
             channel_credentials=None,
@@ -193,36 +175,9 @@ class DispatchService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.api.v1.DispatchService/FindMovedTasks',
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.FindMovedTasksResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetLine(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.DispatchService/GetLine',
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetLineResponse.FromString,
+            '/coordinator.api.v1.DispatchService/GetTaskStatuses',
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_dispatch__pb2.GetTaskStatusesResponse.FromString,
             options,
             channel_credentials,
             insecure,

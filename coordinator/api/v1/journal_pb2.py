@@ -25,15 +25,23 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\xac\x03\n\x0bJournalHead\x12\r\n\x05token\x18\x01 \x01(\t\x12\x19\n\x11submitted_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0brun_unix_ms\x18\x03 \x01(\x03\x12\r\n\x05steps\x18\x04 \x01(\r\x12\x0f\n\x07outputs\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\r\n\x05\x62ytes\x18\x07 \x01(\x04\x12,\n\x05state\x18\x08 \x01(\x0e\x32\x1d.coordinator.api.v1.TaskState\x12\x0e\n\x06result\x18\t \x01(\t\x12\r\n\x05\x65rror\x18\n \x01(\t\x12\x18\n\x10\x66inished_unix_ms\x18\x0b \x01(\x03\x12\x11\n\tcaller_id\x18\x0c \x01(\t\x12\x19\n\x10\x63onsumed_signals\x18\xd8\x04 \x03(\t\x12\x11\n\x08taker_id\x18\x80\x05 \x01(\t\x12\x13\n\nhas_waited\x18\xf8\x05 \x01(\x08\x12\x1a\n\x11\x63ommitted_attempt\x18\xf9\x05 \x01(\r\x12\x1b\n\x12is_at_commit_point\x18\xfa\x05 \x01(\x08\x12\x10\n\x07\x61ttempt\x18\x92\t \x01(\r\x12\x18\n\x0f\x63laimed_unix_ms\x18\x93\t \x01(\x03\"A\n\x0cJournalBatch\x12\x31\n\x07\x65ntries\x18\x01 \x03(\x0b\x32 .coordinator.api.v1.JournalEntryb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x12\x63oordinator.api.v1\x1a\x1d\x63oordinator/api/v1/task.proto\"\x88\x04\n\x07TaskRow\x12&\n\x04task\x18\x01 \x01(\x0b\x32\x18.coordinator.api.v1.Task\x12\x12\n\nattempt_id\x18\x02 \x01(\x06\x12\x12\n\nlast_write\x18\x03 \x01(\r\x12\x16\n\x0eholder_address\x18\x04 \x01(\t\x12\r\n\x05steps\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\x11\n\tlog_bytes\x18\x07 \x01(\x04\x12\x17\n\x0fhas_retractions\x18\x08 \x01(\x08\x12\x15\n\rhas_committed\x18\t \x01(\x08\x12\x15\n\rhas_relatives\x18\n \x01(\x08\x12\x0c\n\x04line\x18\x0b \x01(\t\x12\r\n\x05place\x18\x0c \x01(\x04\x12\r\n\x05index\x18\r \x01(\t\x12\x15\n\rtimer_unix_ms\x18\x0e \x01(\x03\x12\x15\n\rcounted_bytes\x18\x0f \x01(\x04\x12\x12\n\ncounted_as\x18\x10 \x01(\t\x12\x12\n\nsignal_ids\x18\x11 \x03(\t\x12\x36\n\x0cinterruption\x18\x12 \x01(\x0b\x32 .coordinator.api.v1.Interruption\x12\x10\n\x08watchers\x18\x13 \x03(\t\x12\x0f\n\x07item_id\x18\x14 \x01(\t\x12\x17\n\ntold_until\x18\x15 \x01(\tH\x00\x88\x01\x01\x12\x18\n\x10\x63\x61ncels_children\x18\x16 \x01(\x08\x42\r\n\x0b_told_until\"4\n\x0cInterruption\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x10\n\x08may_take\x18\x02 \x01(\x08\"\x86\x01\n\nTaskTotals\x12:\n\x06\x63ounts\x18\x01 \x03(\x0b\x32*.coordinator.api.v1.TaskTotals.CountsEntry\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x1a-\n\x0b\x43ountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\x1f\n\x0cJournalBatch\x12\x0f\n\x07\x65ntries\x18\x01 \x03(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.journal_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_JOURNALHEAD']._serialized_start=88
-  _globals['_JOURNALHEAD']._serialized_end=516
-  _globals['_JOURNALBATCH']._serialized_start=518
-  _globals['_JOURNALBATCH']._serialized_end=583
+  _globals['_TASKTOTALS_COUNTSENTRY']._loaded_options = None
+  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_options = b'8\001'
+  _globals['_TASKROW']._serialized_start=88
+  _globals['_TASKROW']._serialized_end=608
+  _globals['_INTERRUPTION']._serialized_start=610
+  _globals['_INTERRUPTION']._serialized_end=662
+  _globals['_TASKTOTALS']._serialized_start=665
+  _globals['_TASKTOTALS']._serialized_end=799
+  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_start=754
+  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_end=799
+  _globals['_JOURNALBATCH']._serialized_start=801
+  _globals['_JOURNALBATCH']._serialized_end=832
 # @@protoc_insertion_point(module_scope)

@@ -170,9 +170,9 @@ class Grant(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
-    SUBMISSION_DIGEST_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The task's user; may be empty."""
@@ -182,12 +182,12 @@ class Grant(_message.Message):
     """Its handler."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """The most urgent class of its children; unspecified for no limit."""
+    pool: _builtins.str
+    """The pool that it runs in."""
     instance_id: _builtins.str
     """The only instance that may use the grant."""
     expires_unix_ms: _builtins.int
     """In the cluster's time."""
-    submission_digest: _builtins.bytes
-    """Identifies the assignment that the instance may store in the task's journal."""
     generation: _builtins.int
     """The task's generation."""
     def __init__(
@@ -197,14 +197,14 @@ class Grant(_message.Message):
         task_id: _builtins.str = ...,
         task_name: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
+        pool: _builtins.str = ...,
         instance_id: _builtins.str = ...,
         expires_unix_ms: _builtins.int = ...,
-        submission_digest: _builtins.bytes = ...,
         generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "generation", b"generation", "instance_id", b"instance_id", "priority_max", b"priority_max", "submission_digest", b"submission_digest", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "generation", b"generation", "instance_id", b"instance_id", "pool", b"pool", "priority_max", b"priority_max", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1087,17 +1087,71 @@ class MetricSample(_message.Message):
 Global___MetricSample: _TypeAlias = MetricSample  # noqa: Y015
 
 @_typing.final
-class PartitionSamples(_message.Message):
-    """The metrics of one dispatcher."""
+class DispatcherSamples(_message.Message):
+    """The metrics of one shard worker's dispatcher."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITION_FIELD_NUMBER: _builtins.int
+    @_typing.final
+    class UsageEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SHARDS_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    shards: _builtins.int
+    """The number of shards whose tasks are counted."""
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolSamples]:
+        """One for each pool that it knows of."""
+
+    @_builtins.property
+    def usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """What it uses of the limits that all dispatchers share, by opaque names. The leader returns the others' sums."""
+
+    def __init__(
+        self,
+        *,
+        shards: _builtins.int = ...,
+        pools: _abc.Iterable[Global___PoolSamples] | None = ...,
+        usage: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "shards", b"shards", "usage", b"usage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DispatcherSamples: _TypeAlias = DispatcherSamples  # noqa: Y015
+
+@_typing.final
+class PoolSamples(_message.Message):
+    """The metrics of one pool in one dispatcher."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOL_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     USER_HASHES_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
-    """"POOL.INDEX"."""
+    pool: _builtins.str
+    """The pool."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___MetricSample]:
         """For its pool, classes and stages."""
@@ -1113,22 +1167,22 @@ class PartitionSamples(_message.Message):
     def __init__(
         self,
         *,
-        partition: _builtins.str = ...,
+        pool: _builtins.str = ...,
         samples: _abc.Iterable[Global___MetricSample] | None = ...,
         user_hashes: _abc.Iterable[_builtins.int] | None = ...,
         handlers: _abc.Iterable[Global___HandlerProgress] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "partition", b"partition", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "pool", b"pool", "samples", b"samples", "user_hashes", b"user_hashes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PartitionSamples: _TypeAlias = PartitionSamples  # noqa: Y015
+Global___PoolSamples: _TypeAlias = PoolSamples  # noqa: Y015
 
 @_typing.final
 class HandlerProgress(_message.Message):
-    """Whether the attempts of one handler in one partition make progress. Attempts in a wait are left out."""
+    """Whether the attempts of one handler in one dispatcher make progress. Attempts in a wait are left out."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

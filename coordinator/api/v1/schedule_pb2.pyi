@@ -142,31 +142,25 @@ class ScheduleRun(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
-    IS_QUEUED_FIELD_NUMBER: _builtins.int
     FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGEST_FIELD_NUMBER: _builtins.int
     TIMING_FIELD_NUMBER: _builtins.int
-    REPLAYED_FINISH_UNIX_MS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """Empty if the task was refused."""
     due_unix_ms: _builtins.int
     """The time that it stands for."""
     claimed_unix_ms: _builtins.int
-    """When it was claimed, just before its submission."""
-    is_queued: _builtins.bool
-    """Whether its queue has accepted it."""
+    """When it was submitted or replayed."""
     finished_unix_ms: _builtins.int
     """0 until it is known to have ended."""
     state: _task_pb2.TaskState.ValueType
     """Its final state; unspecified if it has none or that is unknown."""
     error: _builtins.str
-    """Why it failed, or why its queue has not accepted it yet."""
+    """Why it failed."""
     definition_digest: _builtins.bytes
     """Identifies the definition that it runs."""
-    replayed_finish_unix_ms: _builtins.int
-    """If it is the replay of a dead letter or an expired task: when that had finished."""
     @_builtins.property
     def timing(self) -> Global___ScheduleTiming:
         """The timing that made it due."""
@@ -177,17 +171,15 @@ class ScheduleRun(_message.Message):
         task_id: _builtins.str = ...,
         due_unix_ms: _builtins.int = ...,
         claimed_unix_ms: _builtins.int = ...,
-        is_queued: _builtins.bool = ...,
         finished_unix_ms: _builtins.int = ...,
         state: _task_pb2.TaskState.ValueType = ...,
         error: _builtins.str = ...,
         definition_digest: _builtins.bytes = ...,
         timing: Global___ScheduleTiming | None = ...,
-        replayed_finish_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["timing", b"timing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "definition_digest", b"definition_digest", "due_unix_ms", b"due_unix_ms", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "is_queued", b"is_queued", "replayed_finish_unix_ms", b"replayed_finish_unix_ms", "state", b"state", "task_id", b"task_id", "timing", b"timing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_unix_ms", b"claimed_unix_ms", "definition_digest", b"definition_digest", "due_unix_ms", b"due_unix_ms", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "state", b"state", "task_id", b"task_id", "timing", b"timing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -207,6 +199,7 @@ class ScheduleStatus(_message.Message):
     LAST_ERROR_FIELD_NUMBER: _builtins.int
     LAST_ERROR_UNIX_MS_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
+    TIMER_UNIX_MS_FIELD_NUMBER: _builtins.int
     next_unix_ms: _builtins.int
     """The next time; 0 if there is none."""
     is_paused: _builtins.bool
@@ -217,6 +210,8 @@ class ScheduleStatus(_message.Message):
     """The latest error of any run."""
     last_error_unix_ms: _builtins.int
     """When that happened."""
+    timer_unix_ms: _builtins.int
+    """When its owner will look at it next; 0 for never."""
     @_builtins.property
     def timing(self) -> Global___ScheduleTiming:
         """The timing that `next_unix_ms` belongs to."""
@@ -240,10 +235,11 @@ class ScheduleStatus(_message.Message):
         last_error: _builtins.str = ...,
         last_error_unix_ms: _builtins.int = ...,
         finished: Global___ScheduleDefinition | None = ...,
+        timer_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "last_run", b"last_run", "timing", b"timing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "is_paused", b"is_paused", "last_error", b"last_error", "last_error_unix_ms", b"last_error_unix_ms", "last_run", b"last_run", "next_unix_ms", b"next_unix_ms", "runs", b"runs", "timing", b"timing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "is_paused", b"is_paused", "last_error", b"last_error", "last_error_unix_ms", b"last_error_unix_ms", "last_run", b"last_run", "next_unix_ms", b"next_unix_ms", "runs", b"runs", "timer_unix_ms", b"timer_unix_ms", "timing", b"timing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -282,46 +278,6 @@ class ScheduleInfo(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScheduleInfo: _TypeAlias = ScheduleInfo  # noqa: Y015
-
-@_typing.final
-class Outbox(_message.Message):
-    """Delayed children that have committed with their parent and are not known to be queued."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARENT_ID_FIELD_NUMBER: _builtins.int
-    PRIORITY_MAX_FIELD_NUMBER: _builtins.int
-    COMMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
-    CHILDREN_FIELD_NUMBER: _builtins.int
-    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
-    parent_id: _builtins.str
-    """The task that submitted them."""
-    priority_max: _catalog_pb2.TaskPriority.ValueType
-    """Its class limit."""
-    committed_unix_ms: _builtins.int
-    """Delays and deadlines count from this time."""
-    instance_pool: _builtins.str
-    """See TaskSubmission. Set by the shard."""
-    @_builtins.property
-    def children(self) -> _containers.RepeatedCompositeFieldContainer[_task_pb2.TaskSubmission]:
-        """Each has the id that its dispatcher gave it, which proves that the parent may submit it."""
-
-    def __init__(
-        self,
-        *,
-        parent_id: _builtins.str = ...,
-        priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
-        committed_unix_ms: _builtins.int = ...,
-        children: _abc.Iterable[_task_pb2.TaskSubmission] | None = ...,
-        instance_pool: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "committed_unix_ms", b"committed_unix_ms", "instance_pool", b"instance_pool", "parent_id", b"parent_id", "priority_max", b"priority_max"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Outbox: _TypeAlias = Outbox  # noqa: Y015
 
 @_typing.final
 class PutScheduleRequest(_message.Message):

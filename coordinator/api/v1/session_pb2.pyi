@@ -367,7 +367,7 @@ class Heartbeat(_message.Message):
     LAUNCHES_FIELD_NUMBER: _builtins.int
     LAUNCH_SLOTS_FREE_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
-    PARTITION_SAMPLES_FIELD_NUMBER: _builtins.int
+    DISPATCHER_FIELD_NUMBER: _builtins.int
     HISTOGRAMS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of this heartbeat in this session, from 1."""
@@ -390,7 +390,7 @@ class Heartbeat(_message.Message):
         """Resource and handler metrics of the worker and its pools; empty if the previous ones still apply."""
 
     @_builtins.property
-    def partition_samples(self) -> _containers.RepeatedCompositeFieldContainer[_metrics_pb2.PartitionSamples]:
+    def dispatcher(self) -> _metrics_pb2.DispatcherSamples:
         """Metrics of the dispatchers that it hosts."""
 
     @_builtins.property
@@ -406,12 +406,12 @@ class Heartbeat(_message.Message):
         launches: _abc.Iterable[Global___LaunchToken] | None = ...,
         launch_slots_free: _builtins.int | None = ...,
         samples: _abc.Iterable[_metrics_pb2.MetricSample] | None = ...,
-        partition_samples: _abc.Iterable[_metrics_pb2.PartitionSamples] | None = ...,
+        dispatcher: _metrics_pb2.DispatcherSamples | None = ...,
         histograms: _metrics_pb2.HistogramReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "metrics", b"metrics"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "dispatcher", b"dispatcher", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "metrics", b"metrics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "partition_samples", b"partition_samples", "samples", b"samples", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "dispatcher", b"dispatcher", "histograms", b"histograms", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "samples", b"samples", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__launch_slots_free: _TypeAlias = _typing.Literal["launch_slots_free"]  # noqa: Y015
     _WhichOneofArgType__launch_slots_free: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free"]  # noqa: Y015
@@ -609,9 +609,31 @@ class LeaseGrant(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class OthersUsageEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HEARTBEAT_SEQUENCE_FIELD_NUMBER: _builtins.int
     CACHE_DIGESTS_FIELD_NUMBER: _builtins.int
     LEADER_UNIX_MS_FIELD_NUMBER: _builtins.int
+    OTHERS_USAGE_FIELD_NUMBER: _builtins.int
+    SUSPECTS_FIELD_NUMBER: _builtins.int
     heartbeat_sequence: _builtins.int
     """The heartbeat that this answers."""
     leader_unix_ms: _builtins.int
@@ -620,16 +642,26 @@ class LeaseGrant(_message.Message):
     def cache_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The current digests of the data that workers cache, by name. A worker does not poll for data that it already has."""
 
+    @_builtins.property
+    def others_usage(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """For a worker that holds shards: the sums of DispatcherSamples.usage over all other workers."""
+
+    @_builtins.property
+    def suspects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a worker that holds shards: the instances that the leader suspects, or has found to be down."""
+
     def __init__(
         self,
         *,
         heartbeat_sequence: _builtins.int = ...,
         cache_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         leader_unix_ms: _builtins.int = ...,
+        others_usage: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        suspects: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence", "leader_unix_ms", b"leader_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence", "leader_unix_ms", b"leader_unix_ms", "others_usage", b"others_usage", "suspects", b"suspects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -194,9 +194,7 @@ class WriteRequest(_message.Message):
     MUTATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
-    STARTS_JOURNAL_FIELD_NUMBER: _builtins.int
     SWEEPS_LOGS_FIELD_NUMBER: _builtins.int
-    TASK_NAME_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -206,12 +204,8 @@ class WriteRequest(_message.Message):
     """Optional idempotency key. Must be unique per user within `state.request_id_ttl_s`."""
     is_forwarded: _builtins.bool
     """True if another worker forwarded the request. It is not forwarded again."""
-    starts_journal: _builtins.bool
-    """The write starts a task journal. It is refused while the user's journals exceed the shard's budget."""
     sweeps_logs: _builtins.bool
     """Only deletes some rows of trimmed log entries. `mutations` must be empty. Not for applications."""
-    task_name: _builtins.str
-    """The name of the task that commits, if any. See ReadResponse.refused_tasks."""
     include_hidden: _builtins.bool
     """Allows the user's hidden keys, which hold task journals. Not for applications."""
     grant: _builtins.bytes
@@ -229,16 +223,14 @@ class WriteRequest(_message.Message):
         mutations: _abc.Iterable[Global___Mutation] | None = ...,
         request_id: _builtins.str = ...,
         is_forwarded: _builtins.bool = ...,
-        starts_journal: _builtins.bool = ...,
         sweeps_logs: _builtins.bool = ...,
-        task_name: _builtins.str = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
         generation: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "starts_journal", b"starts_journal", "sweeps_logs", b"sweeps_logs", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "sweeps_logs", b"sweeps_logs", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -365,7 +357,6 @@ class ReadResponse(_message.Message):
     ITEMS_FIELD_NUMBER: _builtins.int
     AGE_S_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
-    REFUSED_TASKS_FIELD_NUMBER: _builtins.int
     ANSWERED_BY_FIELD_NUMBER: _builtins.int
     age_s: _builtins.float
     """For a stale read: seconds since the replica last knew that it had all committed writes. Otherwise 0."""
@@ -379,22 +370,17 @@ class ReadResponse(_message.Message):
     def log(self) -> Global___LogPage:
         """The page, if one was requested and the key holds a log."""
 
-    @_builtins.property
-    def refused_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the tasks that recently could not commit because the user is full, unless space was freed since."""
-
     def __init__(
         self,
         *,
         items: _abc.Iterable[Global___Item] | None = ...,
         age_s: _builtins.float = ...,
         log: Global___LogPage | None = ...,
-        refused_tasks: _abc.Iterable[_builtins.str] | None = ...,
         answered_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "answered_by", b"answered_by", "items", b"items", "log", b"log", "refused_tasks", b"refused_tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "answered_by", b"answered_by", "items", b"items", "log", b"log"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

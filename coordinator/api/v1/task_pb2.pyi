@@ -41,12 +41,8 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     """Final: cancelled by a caller."""
     TASK_STATE_EXPIRED: _TaskState.ValueType  # 6
     """Final: its deadline or time to live passed."""
-    TASK_STATE_FORWARDING: _TaskState.ValueType  # 7
-    """A pipeline stage has succeeded, and the next stage has not accepted the item yet."""
     TASK_STATE_FORWARDED: _TaskState.ValueType  # 8
     """Final for this stage: the item continues as `next_task_id`."""
-    TASK_STATE_SEALING: _TaskState.ValueType  # 9
-    """About to become `closing_state`, unless its journal shows that it has already succeeded."""
     TASK_STATE_TAKEN: _TaskState.ValueType  # 640
     """Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 
@@ -67,12 +63,8 @@ TASK_STATE_CANCELLED: TaskState.ValueType  # 5
 """Final: cancelled by a caller."""
 TASK_STATE_EXPIRED: TaskState.ValueType  # 6
 """Final: its deadline or time to live passed."""
-TASK_STATE_FORWARDING: TaskState.ValueType  # 7
-"""A pipeline stage has succeeded, and the next stage has not accepted the item yet."""
 TASK_STATE_FORWARDED: TaskState.ValueType  # 8
 """Final for this stage: the item continues as `next_task_id`."""
-TASK_STATE_SEALING: TaskState.ValueType  # 9
-"""About to become `closing_state`, unless its journal shows that it has already succeeded."""
 TASK_STATE_TAKEN: TaskState.ValueType  # 640
 """Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task commits without it."""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
@@ -96,7 +88,7 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     ATTEMPT_OUTCOME_LOST: _AttemptOutcome.ValueType  # 5
     """The worker died or the lease expired. Retried."""
     ATTEMPT_OUTCOME_CANCELLED: _AttemptOutcome.ValueType  # 6
-    """Stopped at the dispatcher's request."""
+    """Stopped because the task was cancelled."""
     ATTEMPT_OUTCOME_RELEASED: _AttemptOutcome.ValueType  # 7
     """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
@@ -122,7 +114,7 @@ ATTEMPT_OUTCOME_TIMED_OUT: AttemptOutcome.ValueType  # 4
 ATTEMPT_OUTCOME_LOST: AttemptOutcome.ValueType  # 5
 """The worker died or the lease expired. Retried."""
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome.ValueType  # 6
-"""Stopped at the dispatcher's request."""
+"""Stopped because the task was cancelled."""
 ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
@@ -145,7 +137,7 @@ class TaskCredential(_message.Message):
     token: _builtins.str
     """A bearer token, forwarded by a gateway."""
     grant: _builtins.bytes
-    """The grant of a running attempt."""
+    """The grant of a running attempt. Only BlobService accepts it."""
     is_webhook: _builtins.bool
     """The caller is a gateway whose app has verified a webhook, which may name any user."""
     def __init__(
@@ -210,10 +202,8 @@ class TaskSubmission(_message.Message):
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     ON_BUSY_FIELD_NUMBER: _builtins.int
     IS_CHECK_FIELD_NUMBER: _builtins.int
-    IS_SCHEDULED_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
-    IS_REDIRECTED_FIELD_NUMBER: _builtins.int
     REMEMBER_S_FIELD_NUMBER: _builtins.int
     INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
@@ -236,13 +226,13 @@ class TaskSubmission(_message.Message):
     timeout_s: _builtins.float
     """Overrides the time limit of one attempt."""
     idempotency_key: _builtins.str
-    """Submissions with the same name, user and key are one task for as long as its record or journal is kept."""
+    """Submissions with the same name, user and key are one task for as long as it is kept."""
     attempts_max: _builtins.int
     """Overrides the total number of runs."""
     parent_id: _builtins.str
     """The task that submitted this one. Only the cluster may set it."""
     id: _builtins.str
-    """Set by a shard worker that restores a lost record. Otherwise the dispatcher derives it with a secret key."""
+    """The owner derives it with a secret key. Only the cluster may set it."""
     caller_id: _builtins.str
     """The task whose handler submitted this one. The outcome is kept for as long as that task can run again."""
     nonce: _builtins.str
@@ -253,22 +243,18 @@ class TaskSubmission(_message.Message):
     """Overrides the definition's."""
     is_check: _builtins.bool
     """Only authorize and validate it, and return the id that it would get."""
-    is_scheduled: _builtins.bool
-    """A run of a schedule. It counts against the user's submission quota although it has an `id`."""
     schedule: _builtins.str
     """The user's schedule whose run this is, or continues. Only the cluster may set it."""
     is_committed: _builtins.bool
     """A delayed child that was valid when its parent committed it. Like a task that was queued then, it is accepted
     whatever the catalog says now. Only the cluster may set it.
     """
-    is_redirected: _builtins.bool
-    """A former pool of its name has counted it and passed it on. Only the cluster may set it."""
     remember_s: _builtins.float
     """With a webhook's credential: how long the idempotency key is recognized, even after its task has been deleted."""
     instance_pool: _builtins.str
     """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
-    """If set, the task fails with UserErased if its user has been erased since this generation or Unix time in ms."""
+    """If set, the task fails with UserErased if its user has been erased since this Unix time in ms."""
     after_nonce: _builtins.str
     """Refuse it unless the submission with this nonce becomes a new task earlier in the same batch. A chain of these
     keeps a user's submissions in order without a round trip for each. A duplicate is answered regardless.
@@ -281,7 +267,7 @@ class TaskSubmission(_message.Message):
 
     @_builtins.property
     def pipeline(self) -> Global___PipelinePosition:
-        """Set by a dispatcher that forwards a pipeline item."""
+        """Set by an owner that passes a pipeline item to its next stage."""
 
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -309,10 +295,8 @@ class TaskSubmission(_message.Message):
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
         on_busy: _catalog_pb2.OnBusy.ValueType = ...,
         is_check: _builtins.bool = ...,
-        is_scheduled: _builtins.bool = ...,
         schedule: _builtins.str = ...,
         is_committed: _builtins.bool = ...,
-        is_redirected: _builtins.bool = ...,
         remember_s: _builtins.float = ...,
         instance_pool: _builtins.str = ...,
         generation: _builtins.int | None = ...,
@@ -321,7 +305,7 @@ class TaskSubmission(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_redirected", b"is_redirected", "is_scheduled", b"is_scheduled", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -513,12 +497,17 @@ class TaskOutput(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     RETRACTED_FIELD_NUMBER: _builtins.int
+    ATTEMPT_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """The pipeline stage; 0 for a plain task."""
     index: _builtins.int
     """Position within the stage, starting at 1. Values that were retracted before they were read leave gaps."""
     value: _builtins.str
     """JSON; empty in a retraction."""
+    attempt: _builtins.int
+    """The attempt that emitted it, or 0 if its position is known to be stored. Output is sent before it is stored, so a
+    crash can lose some. A reader that resumes after a lost value gets a retraction, and its indexes are used again.
+    """
     @_builtins.property
     def retracted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The indexes of earlier values to discard, because the work that emitted them was interrupted or redone."""
@@ -530,10 +519,11 @@ class TaskOutput(_message.Message):
         index: _builtins.int = ...,
         value: _builtins.str = ...,
         retracted: _abc.Iterable[_builtins.int] | None = ...,
+        attempt: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "retracted", b"retracted", "stage", b"stage", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "retracted", b"retracted", "stage", b"stage", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -556,7 +546,7 @@ class TaskSignal(_message.Message):
     value: _builtins.str
     """JSON."""
     sent_unix_ms: _builtins.int
-    """When the dispatcher accepted it."""
+    """When the task's owner accepted it."""
     def __init__(
         self,
         *,
@@ -583,13 +573,10 @@ class WakeCondition(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     CHILDREN_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
-    STEPS_FIELD_NUMBER: _builtins.int
     until_unix_ms: _builtins.int
     """0 for none."""
     is_committed: _builtins.bool
     """It is at a commit point, so its user's next serial task may run."""
-    steps: _builtins.int
-    """The length of its journal's step log. A longer one shows that a restore has rewound the record."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of signals."""
@@ -605,11 +592,10 @@ class WakeCondition(_message.Message):
         signals: _abc.Iterable[_builtins.str] | None = ...,
         children: _abc.Iterable[_builtins.str] | None = ...,
         is_committed: _builtins.bool = ...,
-        steps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "is_committed", b"is_committed", "signals", b"signals", "steps", b"steps", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "is_committed", b"is_committed", "signals", b"signals", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -663,9 +649,7 @@ class Task(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     CANCEL_REQUESTED_FIELD_NUMBER: _builtins.int
     OUTPUTS_FIELD_NUMBER: _builtins.int
-    CLOSING_STATE_FIELD_NUMBER: _builtins.int
     RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
-    IS_KEYED_FIELD_NUMBER: _builtins.int
     CALLER_ID_FIELD_NUMBER: _builtins.int
     UNUSED_STEPS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
@@ -674,15 +658,10 @@ class Task(_message.Message):
     NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
-    IS_SURPLUS_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
-    SIGNAL_IDS_FIELD_NUMBER: _builtins.int
-    HAS_WAITED_FIELD_NUMBER: _builtins.int
-    HAS_LEFT_LINE_FIELD_NUMBER: _builtins.int
     TAKER_ID_FIELD_NUMBER: _builtins.int
     OUTPUT_OFFSET_FIELD_NUMBER: _builtins.int
-    INTERRUPTION_FIELD_NUMBER: _builtins.int
     INTERRUPTIONS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     ISOLATE_FIELD_NUMBER: _builtins.int
@@ -692,7 +671,6 @@ class Task(_message.Message):
     HAS_OUTPUT_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
-    GENERATION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -730,17 +708,13 @@ class Task(_message.Message):
     finished_unix_ms: _builtins.int
     """0 until it is final."""
     sequence: _builtins.int
-    """Submission order among the partition's unfinished tasks."""
+    """Submission order among the tasks of its owner; about the time of the submission in microseconds."""
     cancel_requested: _builtins.bool
-    """A caller cancelled it while it was running or forwarding."""
+    """A caller cancelled it while it was running, or part of another task's turn."""
     outputs: _builtins.int
-    """Entries in its output log, as of the last attempt that reported."""
-    closing_state: Global___TaskState.ValueType
-    """While SEALING: FAILED, CANCELLED or EXPIRED."""
+    """Stored entries in its output log."""
     run_unix_ms: _builtins.int
-    """When it was submitted or last replayed. Only a later run can reopen a sealed journal."""
-    is_keyed: _builtins.bool
-    """Whether it may have a journal before its first attempt: it has an idempotency key, or was once taken."""
+    """When it was submitted or last replayed."""
     caller_id: _builtins.str
     """See TaskSubmission."""
     parent_id: _builtins.str
@@ -751,12 +725,6 @@ class Task(_message.Message):
     """Why it is not running. Computed by GetTask and ListTasks."""
     priority_max: _catalog_pb2.TaskPriority.ValueType
     """See TaskSubmission."""
-    is_surplus: _builtins.bool
-    """It finished while its user was filling much of the history, and is therefore deleted first."""
-    has_waited: _builtins.bool
-    """It has been suspended, so its time to live no longer applies."""
-    has_left_line: _builtins.bool
-    """It left its user's line, at a commit point or for an interruption, and has not run since."""
     taker_id: _builtins.str
     """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
     output_offset: _builtins.int
@@ -779,8 +747,6 @@ class Task(_message.Message):
     """The sum of TaskAttempt.tokens, including the attempts that are no longer kept."""
     output_tokens: _builtins.float
     """The same for TaskAttempt.output_tokens."""
-    generation: _builtins.int
-    """Its writes are refused once its user has a higher generation; see user.proto."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -804,14 +770,6 @@ class Task(_message.Message):
     @_builtins.property
     def signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSignal]:
         """Signals that its journal is not known to have consumed, oldest first."""
-
-    @_builtins.property
-    def signal_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The ids of the latest signals that have left `signals`, so that a repeated request succeeds."""
-
-    @_builtins.property
-    def interruption(self) -> Global___Interruption:
-        """Set while its running attempt is asked to stop for a newer message."""
 
     def __init__(
         self,
@@ -838,9 +796,7 @@ class Task(_message.Message):
         sequence: _builtins.int = ...,
         cancel_requested: _builtins.bool = ...,
         outputs: _builtins.int = ...,
-        closing_state: Global___TaskState.ValueType = ...,
         run_unix_ms: _builtins.int = ...,
-        is_keyed: _builtins.bool = ...,
         caller_id: _builtins.str = ...,
         unused_steps: _abc.Iterable[_builtins.str] | None = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
@@ -849,15 +805,10 @@ class Task(_message.Message):
         next_task_id: _builtins.str = ...,
         waiting_reason: _builtins.str = ...,
         priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
-        is_surplus: _builtins.bool = ...,
         wait: Global___WakeCondition | None = ...,
         signals: _abc.Iterable[Global___TaskSignal] | None = ...,
-        signal_ids: _abc.Iterable[_builtins.str] | None = ...,
-        has_waited: _builtins.bool = ...,
-        has_left_line: _builtins.bool = ...,
         taker_id: _builtins.str = ...,
         output_offset: _builtins.int = ...,
-        interruption: Global___Interruption | None = ...,
         interruptions: _builtins.int = ...,
         restarts: _builtins.int = ...,
         isolate: _builtins.bool = ...,
@@ -867,141 +818,14 @@ class Task(_message.Message):
         has_output: _builtins.bool = ...,
         tokens: _builtins.float = ...,
         output_tokens: _builtins.float = ...,
-        generation: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "generation", b"generation", "interruption", b"interruption", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "closing_state", b"closing_state", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "generation", b"generation", "has_deadline", b"has_deadline", "has_left_line", b"has_left_line", "has_output", b"has_output", "has_waited", b"has_waited", "id", b"id", "interruption", b"interruption", "interruptions", b"interruptions", "is_keyed", b"is_keyed", "is_surplus", b"is_surplus", "isolate", b"isolate", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signal_ids", b"signal_ids", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "isolate", b"isolate", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
-    _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__generation) -> _WhichOneofReturnType__generation | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
-
-@_typing.final
-class Interruption(_message.Message):
-    """Why a running attempt is asked to stop."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    MESSAGE_ID_FIELD_NUMBER: _builtins.int
-    MAY_TAKE_FIELD_NUMBER: _builtins.int
-    message_id: _builtins.str
-    """The newer message. The attempt continues if it has taken it."""
-    may_take: _builtins.bool
-    """Whether `ctx.take_pending` could return that message."""
-    def __init__(
-        self,
-        *,
-        message_id: _builtins.str = ...,
-        may_take: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["may_take", b"may_take", "message_id", b"message_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Interruption: _TypeAlias = Interruption  # noqa: Y015
-
-@_typing.final
-class TakePendingRequest(_message.Message):
-    """Requests the messages that are in line behind a running task."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    RECORDED_IDS_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
-    KNOWN_IDS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
-    CREDENTIAL_FIELD_NUMBER: _builtins.int
-    attempt: _builtins.int
-    """The number of the running attempt."""
-    room: _builtins.int
-    """How many others to return at most."""
-    partition: _builtins.str
-    """See TaskService."""
-    @_builtins.property
-    def recorded_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Messages that an earlier attempt took at this point. They are returned unless they have started or ended."""
-
-    @_builtins.property
-    def known_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Messages that this attempt already has."""
-
-    @_builtins.property
-    def credential(self) -> Global___TaskCredential:
-        """See TaskService."""
-
-    def __init__(
-        self,
-        *,
-        attempt: _builtins.int = ...,
-        recorded_ids: _abc.Iterable[_builtins.str] | None = ...,
-        room: _builtins.int = ...,
-        known_ids: _abc.Iterable[_builtins.str] | None = ...,
-        partition: _builtins.str = ...,
-        credential: Global___TaskCredential | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "credential", b"credential", "known_ids", b"known_ids", "partition", b"partition", "recorded_ids", b"recorded_ids", "room", b"room"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TakePendingRequest: _TypeAlias = TakePendingRequest  # noqa: Y015
-
-@_typing.final
-class PendingTask(_message.Message):
-    """A message that is reserved for a running task."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ID_FIELD_NUMBER: _builtins.int
-    ARGUMENTS_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    """The task id."""
-    arguments: _builtins.str
-    """A JSON object."""
-    def __init__(
-        self,
-        *,
-        id: _builtins.str = ...,
-        arguments: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "id", b"id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PendingTask: _TypeAlias = PendingTask  # noqa: Y015
-
-@_typing.final
-class TakePendingResponse(_message.Message):
-    """The reservation is durable."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TASKS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingTask]:
-        """In order."""
-
-    def __init__(
-        self,
-        *,
-        tasks: _abc.Iterable[Global___PendingTask] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TakePendingResponse: _TypeAlias = TakePendingResponse  # noqa: Y015
 
 @_typing.final
 class SubmitTasksRequest(_message.Message):
@@ -1010,15 +834,15 @@ class SubmitTasksRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TASKS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     MAY_DEFER_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     instance_id: _builtins.str
     """The gateway that sends them, whose submission quota applies. With TLS, the certificate's id is used instead."""
     may_defer: _builtins.bool
-    """With a partition: defer the tasks whose arguments take long to validate, and their users' later ones."""
+    """With `is_routed`: defer the tasks whose arguments take long to validate, and their users' later ones."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
         """At most 1,000."""
@@ -1027,13 +851,13 @@ class SubmitTasksRequest(_message.Message):
         self,
         *,
         tasks: _abc.Iterable[Global___TaskSubmission] | None = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         instance_id: _builtins.str = ...,
         may_defer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "may_defer", b"may_defer", "partition", b"partition", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "is_routed", b"is_routed", "may_defer", b"may_defer", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1107,13 +931,16 @@ class GetTaskRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     ADDS_DESCENDANTS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_STAGE_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
     adds_descendants: _builtins.bool
-    """Add the tokens of its descendants to its own, except for detached ones. Requires `partition`."""
-    partition: _builtins.str
+    """Add the tokens of its descendants to its own, except for detached ones."""
+    is_stage: _builtins.bool
+    """Return this stage's own record, even if the pipeline item has moved on."""
+    is_routed: _builtins.bool
     """See TaskService."""
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -1124,12 +951,13 @@ class GetTaskRequest(_message.Message):
         *,
         id: _builtins.str = ...,
         adds_descendants: _builtins.bool = ...,
-        partition: _builtins.str = ...,
+        is_stage: _builtins.bool = ...,
+        is_routed: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_descendants", b"adds_descendants", "credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds_descendants", b"adds_descendants", "credential", b"credential", "id", b"id", "is_routed", b"is_routed", "is_stage", b"is_stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1168,7 +996,7 @@ class ReadJournalRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
@@ -1176,7 +1004,7 @@ class ReadJournalRequest(_message.Message):
     """"steps", "outputs" or "lines"."""
     after: _builtins.int
     """Start after this index."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -1188,12 +1016,12 @@ class ReadJournalRequest(_message.Message):
         id: _builtins.str = ...,
         log: _builtins.str = ...,
         after: _builtins.int = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "log", b"log", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "is_routed", b"is_routed", "log", b"log"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1234,28 +1062,18 @@ class WaitTasksRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IDS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
-    CREDENTIALS_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
-    """See TaskService."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 1,000."""
-
-    @_builtins.property
-    def credentials(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskCredential]:
-        """One for each id, or none. See TaskService."""
 
     def __init__(
         self,
         *,
         ids: _abc.Iterable[_builtins.str] | None = ...,
-        partition: _builtins.str = ...,
-        credentials: _abc.Iterable[Global___TaskCredential] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credentials", b"credentials", "ids", b"ids", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1320,31 +1138,21 @@ class StreamTaskRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
-    CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
-    partition: _builtins.str
-    """See TaskService."""
     @_builtins.property
     def after(self) -> Global___TaskOutput:
         """Resume after this position. Its value is ignored."""
-
-    @_builtins.property
-    def credential(self) -> Global___TaskCredential:
-        """See TaskService."""
 
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         after: Global___TaskOutput | None = ...,
-        partition: _builtins.str = ...,
-        credential: Global___TaskCredential | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "id", b"id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1381,17 +1189,175 @@ class StreamTaskResponse(_message.Message):
 Global___StreamTaskResponse: _TypeAlias = StreamTaskResponse  # noqa: Y015
 
 @_typing.final
+class TaskSubscription(_message.Message):
+    """Asks for a task's final record, and optionally its output."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Names the subscription within its stream."""
+    id: _builtins.str
+    """The task id."""
+    @_builtins.property
+    def after(self) -> Global___TaskOutput:
+        """Set to get the output after this position. Its value is ignored."""
+
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        id: _builtins.str = ...,
+        after: Global___TaskOutput | None = ...,
+        credential: Global___TaskCredential | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "credential", b"credential", "id", b"id", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskSubscription: _TypeAlias = TaskSubscription  # noqa: Y015
+
+@_typing.final
+class FollowTasksRequest(_message.Message):
+    """Starts and ends subscriptions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubscription]:
+        """At most 1,000."""
+
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The numbers of subscriptions to end."""
+
+    def __init__(
+        self,
+        *,
+        subscriptions: _abc.Iterable[Global___TaskSubscription] | None = ...,
+        ended: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ended", b"ended", "subscriptions", b"subscriptions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowTasksRequest: _TypeAlias = FollowTasksRequest  # noqa: Y015
+
+@_typing.final
+class TaskUpdate(_message.Message):
+    """What is new for one subscription. A record or an error ends it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """The subscription."""
+    @_builtins.property
+    def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
+        """In order."""
+
+    @_builtins.property
+    def task(self) -> Global___Task:
+        """The final record."""
+
+    @_builtins.property
+    def error(self) -> _cluster_pb2.ErrorDetail:
+        """NotPrimary if the task has another owner now."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        output: _abc.Iterable[Global___TaskOutput] | None = ...,
+        task: Global___Task | None = ...,
+        error: _cluster_pb2.ErrorDetail | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "number", b"number", "output", b"output", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskUpdate: _TypeAlias = TaskUpdate  # noqa: Y015
+
+@_typing.final
+class FollowTasksResponse(_message.Message):
+    """What is new for all subscriptions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UPDATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskUpdate]:
+        """At most one for each subscription."""
+
+    def __init__(
+        self,
+        *,
+        updates: _abc.Iterable[Global___TaskUpdate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["updates", b"updates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowTasksResponse: _TypeAlias = FollowTasksResponse  # noqa: Y015
+
+@_typing.final
+class HashRange(_message.Message):
+    """A range of key hashes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
+    """The first hash."""
+    last: _builtins.int
+    """The last hash."""
+    def __init__(
+        self,
+        *,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HashRange: _TypeAlias = HashRange  # noqa: Y015
+
+@_typing.final
 class CancelTaskRequest(_message.Message):
     """Cancels a task."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -1401,12 +1367,12 @@ class CancelTaskRequest(_message.Message):
         self,
         *,
         id: _builtins.str = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "is_routed", b"is_routed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1443,12 +1409,12 @@ class SignalTaskRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task id."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     @_builtins.property
     def signal(self) -> Global___TaskSignal:
@@ -1462,13 +1428,13 @@ class SignalTaskRequest(_message.Message):
         self,
         *,
         id: _builtins.str = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         signal: Global___TaskSignal | None = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "signal", b"signal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "partition", b"partition", "signal", b"signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "id", b"id", "is_routed", b"is_routed", "signal", b"signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1476,21 +1442,16 @@ Global___SignalTaskRequest: _TypeAlias = SignalTaskRequest  # noqa: Y015
 
 @_typing.final
 class SignalTaskResponse(_message.Message):
-    """The signal is durable, unless `next_task_id` is set."""
+    """The signal is durable."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
-    next_task_id: _builtins.str
-    """The pipeline item has moved on. Send the signal to this task instead."""
     def __init__(
         self,
-        *,
-        next_task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_task_id", b"next_task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1510,7 +1471,7 @@ class ListTasksRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Only this pool."""
@@ -1526,7 +1487,7 @@ class ListTasksRequest(_message.Message):
     """Only tasks that were submitted at or after this time."""
     until_unix_ms: _builtins.int
     """Only tasks that were submitted at or before this time; 0 for no limit."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskState.ValueType]:
@@ -1547,12 +1508,12 @@ class ListTasksRequest(_message.Message):
         limit: _builtins.int = ...,
         since_unix_ms: _builtins.int = ...,
         until_unix_ms: _builtins.int = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "limit", b"limit", "name", b"name", "partition", b"partition", "pool", b"pool", "queue", b"queue", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "limit", b"limit", "name", b"name", "pool", b"pool", "queue", b"queue", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1566,21 +1527,33 @@ class ListTasksResponse(_message.Message):
 
     TASKS_FIELD_NUMBER: _builtins.int
     IS_TRUNCATED_FIELD_NUMBER: _builtins.int
+    SILENT_SHARDS_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
     is_truncated: _builtins.bool
     """More tasks may match."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
         """Newest first."""
 
+    @_builtins.property
+    def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that did not answer. Their tasks are missing from the list."""
+
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
+        """With `is_routed`: the shards that this answer covers."""
+
     def __init__(
         self,
         *,
         tasks: _abc.Iterable[Global___Task] | None = ...,
         is_truncated: _builtins.bool = ...,
+        silent_shards: _abc.Iterable[_builtins.int] | None = ...,
+        ranges: _abc.Iterable[Global___HashRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_truncated", b"is_truncated", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_truncated", b"is_truncated", "ranges", b"ranges", "silent_shards", b"silent_shards", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1597,7 +1570,7 @@ class ResolveDeadLettersRequest(_message.Message):
     POOL_FIELD_NUMBER: _builtins.int
     QUEUE_FIELD_NUMBER: _builtins.int
     DROP_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
@@ -1608,7 +1581,7 @@ class ResolveDeadLettersRequest(_message.Message):
     """Only this queue."""
     drop: _builtins.bool
     """Delete them. Otherwise they are queued again with the same id and journal, and a new attempt budget."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     expired: _builtins.bool
     """With `all`: select the expired tasks instead of the dead letters. `ids` may always name either."""
@@ -1628,13 +1601,13 @@ class ResolveDeadLettersRequest(_message.Message):
         pool: _builtins.str = ...,
         queue: _builtins.str = ...,
         drop: _builtins.bool = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
         expired: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "partition", b"partition", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "is_routed", b"is_routed", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1647,122 +1620,26 @@ class ResolveDeadLettersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COUNT_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
     count: _builtins.int
     """Tasks replayed or dropped."""
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
+        """With `is_routed` and `all`: the shards that this answer covers."""
+
     def __init__(
         self,
         *,
         count: _builtins.int = ...,
+        ranges: _abc.Iterable[Global___HashRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "ranges", b"ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResolveDeadLettersResponse: _TypeAlias = ResolveDeadLettersResponse  # noqa: Y015
-
-@_typing.final
-class GetTaskWaitsRequest(_message.Message):
-    """Requests what tasks wait for."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    IDS_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
-    CREDENTIAL_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
-    """See TaskService."""
-    @_builtins.property
-    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 1,000."""
-
-    @_builtins.property
-    def credential(self) -> Global___TaskCredential:
-        """See TaskService."""
-
-    def __init__(
-        self,
-        *,
-        ids: _abc.Iterable[_builtins.str] | None = ...,
-        partition: _builtins.str = ...,
-        credential: Global___TaskCredential | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "ids", b"ids", "partition", b"partition"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetTaskWaitsRequest: _TypeAlias = GetTaskWaitsRequest  # noqa: Y015
-
-@_typing.final
-class TaskWaits(_message.Message):
-    """The tasks that one task waits for."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    ID_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
-    WAITS_FOR_FIELD_NUMBER: _builtins.int
-    IS_IN_LINE_FIELD_NUMBER: _builtins.int
-    PARENT_ID_FIELD_NUMBER: _builtins.int
-    id: _builtins.str
-    """The waiting task."""
-    name: _builtins.str
-    """Its handler."""
-    attempt: _builtins.int
-    """The attempt that awaits results; 0 if it is not running."""
-    is_in_line: _builtins.bool
-    """It is a serial task that waits for the head of its user's line."""
-    parent_id: _builtins.str
-    """See Task. Empty for a running task."""
-    @_builtins.property
-    def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The tasks whose results it awaits, the head of its user's line, or its next pipeline stage."""
-
-    def __init__(
-        self,
-        *,
-        id: _builtins.str = ...,
-        name: _builtins.str = ...,
-        attempt: _builtins.int = ...,
-        waits_for: _abc.Iterable[_builtins.str] | None = ...,
-        is_in_line: _builtins.bool = ...,
-        parent_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "id", b"id", "is_in_line", b"is_in_line", "name", b"name", "parent_id", b"parent_id", "waits_for", b"waits_for"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TaskWaits: _TypeAlias = TaskWaits  # noqa: Y015
-
-@_typing.final
-class GetTaskWaitsResponse(_message.Message):
-    """What tasks wait for."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    TASKS_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskWaits]:
-        """Only those that wait for another task."""
-
-    def __init__(
-        self,
-        *,
-        tasks: _abc.Iterable[Global___TaskWaits] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tasks", b"tasks"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___GetTaskWaitsResponse: _TypeAlias = GetTaskWaitsResponse  # noqa: Y015
 
 @_typing.final
 class GetPoolStatsRequest(_message.Message):
@@ -1771,20 +1648,20 @@ class GetPoolStatsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """Only this pool."""
-    partition: _builtins.str
+    is_routed: _builtins.bool
     """See TaskService."""
     def __init__(
         self,
         *,
         pool: _builtins.str = ...,
-        partition: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "pool", b"pool"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_routed", b"is_routed", "pool", b"pool"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1792,7 +1669,7 @@ Global___GetPoolStatsRequest: _TypeAlias = GetPoolStatsRequest  # noqa: Y015
 
 @_typing.final
 class ClassStats(_message.Message):
-    """Statistics of one class in one partition. Totals restart with the dispatcher."""
+    """Statistics of one class in one dispatcher. Totals restart with its worker."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1879,9 +1756,9 @@ class InstanceStats(_message.Message):
     id: _builtins.str
     """The worker id."""
     slots: _builtins.int
-    """Slots offered to this partition."""
+    """Its slots in the pool."""
     running: _builtins.int
-    """Slots in use."""
+    """The attempts that it runs for this dispatcher."""
     excluded_reason: _builtins.str
     """Why it gets no tasks; empty if it does."""
     is_dedicated: _builtins.bool
@@ -1907,8 +1784,8 @@ class InstanceStats(_message.Message):
 Global___InstanceStats: _TypeAlias = InstanceStats  # noqa: Y015
 
 @_typing.final
-class PartitionStats(_message.Message):
-    """Statistics of one partition."""
+class PoolStats(_message.Message):
+    """Statistics of one pool in one dispatcher."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1933,23 +1810,17 @@ class PartitionStats(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     POOL_FIELD_NUMBER: _builtins.int
-    INDEX_FIELD_NUMBER: _builtins.int
     DISPATCHER_ID_FIELD_NUMBER: _builtins.int
     BALANCER_FIELD_NUMBER: _builtins.int
     CLASSES_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
-    PROBLEM_FIELD_NUMBER: _builtins.int
     UNOFFERED_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
-    index: _builtins.int
-    """The partition index."""
     dispatcher_id: _builtins.str
     """The worker that hosts the dispatcher."""
     balancer: _builtins.str
     """The pool's balancer; empty if each class uses its default."""
-    problem: _builtins.str
-    """Why the dispatcher did not answer. If set, only `pool` and `index` are valid."""
     @_builtins.property
     def classes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClassStats]:
         """P0 to P6."""
@@ -1966,21 +1837,19 @@ class PartitionStats(_message.Message):
         self,
         *,
         pool: _builtins.str = ...,
-        index: _builtins.int = ...,
         dispatcher_id: _builtins.str = ...,
         balancer: _builtins.str = ...,
         classes: _abc.Iterable[Global___ClassStats] | None = ...,
         instances: _abc.Iterable[Global___InstanceStats] | None = ...,
-        problem: _builtins.str = ...,
         unoffered: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "index", b"index", "instances", b"instances", "pool", b"pool", "problem", b"problem", "unoffered", b"unoffered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balancer", b"balancer", "classes", b"classes", "dispatcher_id", b"dispatcher_id", "instances", b"instances", "pool", b"pool", "unoffered", b"unoffered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PartitionStats: _TypeAlias = PartitionStats  # noqa: Y015
+Global___PoolStats: _TypeAlias = PoolStats  # noqa: Y015
 
 @_typing.final
 class GetPoolStatsResponse(_message.Message):
@@ -1988,70 +1857,32 @@ class GetPoolStatsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    PARTITIONS_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
+    SILENT_SHARDS_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionStats]:
-        """Sorted by pool and index."""
+    def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolStats]:
+        """One for each pool and dispatcher. A pool that no dispatcher has reported on has one without `dispatcher_id`."""
+
+    @_builtins.property
+    def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that did not answer. Their tasks are not counted."""
+
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
+        """With `is_routed`: the shards that this answer covers."""
 
     def __init__(
         self,
         *,
-        partitions: _abc.Iterable[Global___PartitionStats] | None = ...,
+        pools: _abc.Iterable[Global___PoolStats] | None = ...,
+        silent_shards: _abc.Iterable[_builtins.int] | None = ...,
+        ranges: _abc.Iterable[Global___HashRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "ranges", b"ranges", "silent_shards", b"silent_shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetPoolStatsResponse: _TypeAlias = GetPoolStatsResponse  # noqa: Y015
-
-@_typing.final
-class AskForTurnRequest(_message.Message):
-    """Asks whether an attempt of a serial task may run, after its name has moved between pools."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    PARTITION_FIELD_NUMBER: _builtins.int
-    CREDENTIAL_FIELD_NUMBER: _builtins.int
-    partition: _builtins.str
-    """See TaskService."""
-    @_builtins.property
-    def credential(self) -> Global___TaskCredential:
-        """See TaskService."""
-
-    def __init__(
-        self,
-        *,
-        partition: _builtins.str = ...,
-        credential: Global___TaskCredential | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "partition", b"partition"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AskForTurnRequest: _TypeAlias = AskForTurnRequest  # noqa: Y015
-
-@_typing.final
-class AskForTurnResponse(_message.Message):
-    """Whether an attempt may run."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REASON_FIELD_NUMBER: _builtins.int
-    reason: _builtins.str
-    """Why it must wait, or empty if it may run."""
-    def __init__(
-        self,
-        *,
-        reason: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___AskForTurnResponse: _TypeAlias = AskForTurnResponse  # noqa: Y015

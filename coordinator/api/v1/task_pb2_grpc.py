@@ -26,12 +26,14 @@ if _version_not_supported:
 
 
 class TaskServiceStub:
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     def __init__(self, channel):
@@ -65,6 +67,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskResponse.FromString,
                 _registered_method=True)
+        self.FollowTasks = channel.stream_stream(
+                '/coordinator.api.v1.TaskService/FollowTasks',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksResponse.FromString,
+                _registered_method=True)
         self.CancelTask = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/CancelTask',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.SerializeToString,
@@ -90,30 +97,17 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
                 _registered_method=True)
-        self.GetTaskWaits = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/GetTaskWaits',
-                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
-                _registered_method=True)
-        self.TakePending = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/TakePending',
-                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
-                _registered_method=True)
-        self.AskForTurn = channel.unary_unary(
-                '/coordinator.api.v1.TaskService/AskForTurn',
-                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.FromString,
-                _registered_method=True)
 
 
 class TaskServiceServicer:
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     def SubmitTasks(self, request, context):
@@ -151,9 +145,16 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FollowTasks(self, request_iterator, context):
+        """Carries the results and output of any number of this worker's own tasks. It is never passed on.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CancelTask(self, request, context):
-        """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
-        A cancelled task's descendants are cancelled first, except for detached ones.
+        """Cancels a task and its descendants, except for detached ones. A running task is asked to stop, and commits nothing
+        more. A finished task is unchanged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -187,27 +188,6 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetTaskWaits(self, request, context):
-        """Returns what tasks wait for. Executors use it to find cycles.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def TakePending(self, request, context):
-        """Reserves queued messages for the running attempt whose grant is the credential. Idempotent.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def AskForTurn(self, request, context):
-        """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_TaskServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -236,6 +216,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.StreamTaskResponse.SerializeToString,
             ),
+            'FollowTasks': grpc.stream_stream_rpc_method_handler(
+                    servicer.FollowTasks,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksResponse.SerializeToString,
+            ),
             'CancelTask': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelTask,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.CancelTaskRequest.FromString,
@@ -261,21 +246,6 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.SerializeToString,
             ),
-            'GetTaskWaits': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetTaskWaits,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.SerializeToString,
-            ),
-            'TakePending': grpc.unary_unary_rpc_method_handler(
-                    servicer.TakePending,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.SerializeToString,
-            ),
-            'AskForTurn': grpc.unary_unary_rpc_method_handler(
-                    servicer.AskForTurn,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.SerializeToString,
-            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'coordinator.api.v1.TaskService', rpc_method_handlers)
@@ -285,12 +255,14 @@ def add_TaskServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TaskService:
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     @staticmethod
@@ -429,6 +401,33 @@ class TaskService:
             _registered_method=True)
 
     @staticmethod
+    def FollowTasks(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/coordinator.api.v1.TaskService/FollowTasks',
+            coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.FollowTasksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
     def CancelTask(request,
             target,
             options=(),
@@ -553,87 +552,6 @@ class TaskService:
             '/coordinator.api.v1.TaskService/GetPoolStats',
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetTaskWaits(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.TaskService/GetTaskWaits',
-            coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_task__pb2.GetTaskWaitsResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def TakePending(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.TaskService/TakePending',
-            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_task__pb2.TakePendingResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def AskForTurn(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.TaskService/AskForTurn',
-            coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_task__pb2.AskForTurnResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -27,12 +27,14 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TaskServiceStub:
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     @_typing.overload
@@ -49,9 +51,11 @@ class TaskServiceStub:
     """Reports each task once, when it has finished."""
     StreamTask: _grpc.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]
     """Streams a task's output, then the finished task."""
+    FollowTasks: _grpc.StreamStreamMultiCallable[_task_pb2.FollowTasksRequest, _task_pb2.FollowTasksResponse]
+    """Carries the results and output of any number of this worker's own tasks. It is never passed on."""
     CancelTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]
-    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
-    A cancelled task's descendants are cancelled first, except for detached ones.
+    """Cancels a task and its descendants, except for detached ones. A running task is asked to stop, and commits nothing
+    more. A finished task is unchanged.
     """
     SignalTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]
     """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
@@ -61,21 +65,17 @@ class TaskServiceStub:
     """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
     GetPoolStats: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]
     """Returns queue and instance statistics."""
-    GetTaskWaits: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]
-    """Returns what tasks wait for. Executors use it to find cycles."""
-    TakePending: _grpc.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]
-    """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
-    AskForTurn: _grpc.UnaryUnaryMultiCallable[_task_pb2.AskForTurnRequest, _task_pb2.AskForTurnResponse]
-    """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -89,9 +89,11 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Reports each task once, when it has finished."""
     StreamTask: _aio.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]  # type: ignore[assignment]
     """Streams a task's output, then the finished task."""
+    FollowTasks: _aio.StreamStreamMultiCallable[_task_pb2.FollowTasksRequest, _task_pb2.FollowTasksResponse]  # type: ignore[assignment]
+    """Carries the results and output of any number of this worker's own tasks. It is never passed on."""
     CancelTask: _aio.UnaryUnaryMultiCallable[_task_pb2.CancelTaskRequest, _task_pb2.CancelTaskResponse]  # type: ignore[assignment]
-    """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
-    A cancelled task's descendants are cancelled first, except for detached ones.
+    """Cancels a task and its descendants, except for detached ones. A running task is asked to stop, and commits nothing
+    more. A finished task is unchanged.
     """
     SignalTask: _aio.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]  # type: ignore[assignment]
     """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
@@ -101,20 +103,16 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
     GetPoolStats: _aio.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]  # type: ignore[assignment]
     """Returns queue and instance statistics."""
-    GetTaskWaits: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskWaitsRequest, _task_pb2.GetTaskWaitsResponse]  # type: ignore[assignment]
-    """Returns what tasks wait for. Executors use it to find cycles."""
-    TakePending: _aio.UnaryUnaryMultiCallable[_task_pb2.TakePendingRequest, _task_pb2.TakePendingResponse]  # type: ignore[assignment]
-    """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
-    AskForTurn: _aio.UnaryUnaryMultiCallable[_task_pb2.AskForTurnRequest, _task_pb2.AskForTurnResponse]  # type: ignore[assignment]
-    """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by shard workers. Leave `partition` empty in requests: the worker then routes the call, and follows pipeline
-    items to their current stage. With `partition` set ("POOL.INDEX"), only that partition's dispatcher answers, and any
-    other worker fails with NotPrimary.
+    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
+    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
+    the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `partition`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+
+    Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
 
     @_abc_1.abstractmethod
@@ -158,13 +156,21 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams a task's output, then the finished task."""
 
     @_abc_1.abstractmethod
+    def FollowTasks(
+        self,
+        request_iterator: _MaybeAsyncIterator[_task_pb2.FollowTasksRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_task_pb2.FollowTasksResponse], _abc.AsyncIterator[_task_pb2.FollowTasksResponse]]:
+        """Carries the results and output of any number of this worker's own tasks. It is never passed on."""
+
+    @_abc_1.abstractmethod
     def CancelTask(
         self,
         request: _task_pb2.CancelTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.CancelTaskResponse, _abc.Awaitable[_task_pb2.CancelTaskResponse]]:
-        """Cancels a task. A running task is asked to stop and may still succeed. A finished task is unchanged.
-        A cancelled task's descendants are cancelled first, except for detached ones.
+        """Cancels a task and its descendants, except for detached ones. A running task is asked to stop, and commits nothing
+        more. A finished task is unchanged.
         """
 
     @_abc_1.abstractmethod
@@ -198,29 +204,5 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.GetPoolStatsResponse, _abc.Awaitable[_task_pb2.GetPoolStatsResponse]]:
         """Returns queue and instance statistics."""
-
-    @_abc_1.abstractmethod
-    def GetTaskWaits(
-        self,
-        request: _task_pb2.GetTaskWaitsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_task_pb2.GetTaskWaitsResponse, _abc.Awaitable[_task_pb2.GetTaskWaitsResponse]]:
-        """Returns what tasks wait for. Executors use it to find cycles."""
-
-    @_abc_1.abstractmethod
-    def TakePending(
-        self,
-        request: _task_pb2.TakePendingRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_task_pb2.TakePendingResponse, _abc.Awaitable[_task_pb2.TakePendingResponse]]:
-        """Reserves queued messages for the running attempt whose grant is the credential. Idempotent."""
-
-    @_abc_1.abstractmethod
-    def AskForTurn(
-        self,
-        request: _task_pb2.AskForTurnRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_task_pb2.AskForTurnResponse, _abc.Awaitable[_task_pb2.AskForTurnResponse]]:
-        """Tells the attempt whose grant is the credential whether its user's line in another pool holds it back."""
 
 def add_TaskServiceServicer_to_server(servicer: TaskServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -99,62 +99,6 @@ class EraseUserResponse(_message.Message):
 Global___EraseUserResponse: _TypeAlias = EraseUserResponse  # noqa: Y015
 
 @_typing.final
-class EraseUserTasksRequest(_message.Message):
-    """Tells a dispatcher a user's new generation."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    USER_FIELD_NUMBER: _builtins.int
-    GENERATION_FIELD_NUMBER: _builtins.int
-    PARTITION_FIELD_NUMBER: _builtins.int
-    user: _builtins.str
-    """The user."""
-    generation: _builtins.int
-    """From EraseUserResponse."""
-    partition: _builtins.str
-    """"POOL.INDEX"."""
-    def __init__(
-        self,
-        *,
-        user: _builtins.str = ...,
-        generation: _builtins.int = ...,
-        partition: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "partition", b"partition", "user", b"user"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EraseUserTasksRequest: _TypeAlias = EraseUserTasksRequest  # noqa: Y015
-
-@_typing.final
-class EraseUserTasksResponse(_message.Message):
-    """The progress of a dispatcher."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    IS_DONE_FIELD_NUMBER: _builtins.int
-    GENERATION_IN_USE_FIELD_NUMBER: _builtins.int
-    is_done: _builtins.bool
-    """No record of an earlier generation remains."""
-    generation_in_use: _builtins.int
-    """If set, nothing was done, because tasks here may have this generation. Erase the user again, above it."""
-    def __init__(
-        self,
-        *,
-        is_done: _builtins.bool = ...,
-        generation_in_use: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation_in_use", b"generation_in_use", "is_done", b"is_done"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___EraseUserTasksResponse: _TypeAlias = EraseUserTasksResponse  # noqa: Y015
-
-@_typing.final
 class EraseUserCacheRequest(_message.Message):
     """Names a user."""
 

@@ -40,11 +40,6 @@ class UserServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserResponse.FromString,
                 _registered_method=True)
-        self.EraseUserTasks = channel.unary_unary(
-                '/coordinator.api.v1.UserService/EraseUserTasks',
-                request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksResponse.FromString,
-                _registered_method=True)
         self.EraseUserCache = channel.unary_unary(
                 '/coordinator.api.v1.UserService/EraseUserCache',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.SerializeToString,
@@ -62,14 +57,7 @@ class UserServiceServicer:
     """
 
     def EraseUser(self, request, context):
-        """Raises a user's generation and deletes the user's rows and objects. Call the user's primary until it is done.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def EraseUserTasks(self, request, context):
-        """Ends and deletes a user's tasks of earlier generations. Call each dispatcher until it is done.
+        """Raises a user's generation and deletes the user's rows, tasks and objects. Call the user's primary until it is done.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -96,11 +84,6 @@ def add_UserServiceServicer_to_server(servicer, server):
                     servicer.EraseUser,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserResponse.SerializeToString,
-            ),
-            'EraseUserTasks': grpc.unary_unary_rpc_method_handler(
-                    servicer.EraseUserTasks,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksResponse.SerializeToString,
             ),
             'EraseUserCache': grpc.unary_unary_rpc_method_handler(
                     servicer.EraseUserCache,
@@ -141,33 +124,6 @@ class UserService:
             '/coordinator.api.v1.UserService/EraseUser',
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def EraseUserTasks(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/coordinator.api.v1.UserService/EraseUserTasks',
-            coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserTasksResponse.FromString,
             options,
             channel_credentials,
             insecure,

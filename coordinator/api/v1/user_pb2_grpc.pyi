@@ -34,9 +34,7 @@ class UserServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> UserServiceAsyncStub: ...
     EraseUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.EraseUserRequest, _user_pb2.EraseUserResponse]
-    """Raises a user's generation and deletes the user's rows and objects. Call the user's primary until it is done."""
-    EraseUserTasks: _grpc.UnaryUnaryMultiCallable[_user_pb2.EraseUserTasksRequest, _user_pb2.EraseUserTasksResponse]
-    """Ends and deletes a user's tasks of earlier generations. Call each dispatcher until it is done."""
+    """Raises a user's generation and deletes the user's rows, tasks and objects. Call the user's primary until it is done."""
     EraseUserCache: _grpc.UnaryUnaryMultiCallable[_user_pb2.EraseUserCacheRequest, _user_pb2.EraseUserCacheResponse]
     """Deletes a user's private cache entries and browser contexts. Call every worker, including stateless ones."""
     ExportUser: _grpc.UnaryStreamMultiCallable[_user_pb2.ExportUserRequest, _user_pb2.ExportUserResponse]
@@ -48,9 +46,7 @@ class UserServiceAsyncStub(UserServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     EraseUser: _aio.UnaryUnaryMultiCallable[_user_pb2.EraseUserRequest, _user_pb2.EraseUserResponse]  # type: ignore[assignment]
-    """Raises a user's generation and deletes the user's rows and objects. Call the user's primary until it is done."""
-    EraseUserTasks: _aio.UnaryUnaryMultiCallable[_user_pb2.EraseUserTasksRequest, _user_pb2.EraseUserTasksResponse]  # type: ignore[assignment]
-    """Ends and deletes a user's tasks of earlier generations. Call each dispatcher until it is done."""
+    """Raises a user's generation and deletes the user's rows, tasks and objects. Call the user's primary until it is done."""
     EraseUserCache: _aio.UnaryUnaryMultiCallable[_user_pb2.EraseUserCacheRequest, _user_pb2.EraseUserCacheResponse]  # type: ignore[assignment]
     """Deletes a user's private cache entries and browser contexts. Call every worker, including stateless ones."""
     ExportUser: _aio.UnaryStreamMultiCallable[_user_pb2.ExportUserRequest, _user_pb2.ExportUserResponse]  # type: ignore[assignment]
@@ -65,15 +61,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.EraseUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.EraseUserResponse, _abc.Awaitable[_user_pb2.EraseUserResponse]]:
-        """Raises a user's generation and deletes the user's rows and objects. Call the user's primary until it is done."""
-
-    @_abc_1.abstractmethod
-    def EraseUserTasks(
-        self,
-        request: _user_pb2.EraseUserTasksRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_user_pb2.EraseUserTasksResponse, _abc.Awaitable[_user_pb2.EraseUserTasksResponse]]:
-        """Ends and deletes a user's tasks of earlier generations. Call each dispatcher until it is done."""
+        """Raises a user's generation and deletes the user's rows, tasks and objects. Call the user's primary until it is done."""
 
     @_abc_1.abstractmethod
     def EraseUserCache(

@@ -20,14 +20,13 @@ hidden key, which only requests with `include_hidden` can reach. Both are replic
 CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
 """The system keys that hold cache versions. As an exception, reads and writes with `include_hidden` can reach them."""
 JOURNAL_PREFIX = f"{SYSTEM_PREFIX}journal/"
-"""The hidden keys of task journals, which do not count towards a user's size. It also starts the system
-keys that hold the journals of tasks without a user, which `include_hidden` can reach like those of the cache."""
+"""The hidden keys of tasks and schedules, which do not count towards a user's size. It also starts the system keys
+that hold the tasks without a user, which `include_hidden` can reach like those of the cache."""
 LOG_PREFIX = f"{SYSTEM_PREFIX}log/"
 """The hidden keys that store a user's logs. They sort after the journals, and are counted separately."""
-TIMER_PREFIX = f"{JOURNAL_PREFIX}timer/"
-"""The hidden keys of schedules and outboxes, which sort after those of journals."""
-SCHEDULE_PREFIX = f"{TIMER_PREFIX}schedule/definition/"
-SCHEDULE_STATUS_PREFIX = f"{TIMER_PREFIX}schedule/status/"
+TIMER_PREFIX = f"{JOURNAL_PREFIX}due/"
+SCHEDULE_PREFIX = f"{JOURNAL_PREFIX}timer/schedule/definition/"
+SCHEDULE_STATUS_PREFIX = f"{JOURNAL_PREFIX}timer/schedule/status/"
 SCHEDULES_MAX = 100
 """The number of keys with SCHEDULE_PREFIX that a user can have."""
 BLOB_PREFIX = f"{SYSTEM_PREFIX}stored/"

@@ -87,7 +87,8 @@ class _Call:
         self._requests: asyncio.Queue[Any] = asyncio.Queue()
         self._responses: asyncio.Queue[Any] = asyncio.Queue()
         """Ends with None or an error."""
-        context = _Context(server.certificate(), metadata, self._responses)
+        deadline_s = timeout and asyncio.get_running_loop().time() + timeout
+        context = _Context(server.certificate(), metadata, self._responses, deadline_s)
         request = self._read_requests() if request is None else copy(request)
         self._task = asyncio.create_task(_serve(server.functions[method], request, context, timeout), name=method)
         self._task.add_done_callback(self._end)
@@ -137,6 +138,10 @@ class _Context(NamedTuple):
     certificate: bytes
     metadata: Metadata
     responses: asyncio.Queue[Any]
+    deadline_s: float | None
+
+    def time_remaining(self) -> float | None:
+        return self.deadline_s and self.deadline_s - asyncio.get_running_loop().time()
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return {"x509_pem_cert": [self.certificate]} if self.certificate else {}

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model import check_key, key_hash
 from coordinator.common.model.errors import IndefiniteError, InvalidRequest, NotPrimary, TimedOut
+from coordinator.common.model.keys import HASH_SPACE
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.masters import Consistency, Masters
@@ -100,6 +101,16 @@ class ShardTable:
             self._redirects.get(shard.id, ""),
             tuple(address for address in known if address),
         )
+
+    def targets(self) -> list[tuple[int, int, Target]]:
+        """Return the first and last key hash of each shard, and its location."""
+        ends = [*self._lows[1:], HASH_SPACE]
+        return [(low, end - 1, self.locate_hash(low)) for low, end in zip(self._lows, ends, strict=False)]
+
+    def worker_addresses(self) -> set[str]:
+        """Return the addresses of the workers that have a replica of any shard."""
+        workers = {each for shard in self._shards for each in (shard.primary, *shard.in_sync, *shard.joining)}
+        return {address for each in workers if (address := self._addresses.get(each))}
 
     def redirect(self, shard_id: int, address: str) -> bool:
         """Route a shard's requests to `address`. Return False if that replaces a different redirect.

@@ -19,7 +19,7 @@ from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import NodeState
 from coordinator.common.model.formatting import format_names
-from coordinator.core.machine.shard_summary import unserved_primaries
+from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.hangs import HangDetector
 from coordinator.features.monitoring.registry import (
@@ -34,7 +34,6 @@ from coordinator.features.monitoring.registry import (
 )
 from coordinator.features.monitoring.samples import Sample, combine, count_users
 from coordinator.features.tasks import catalog
-from coordinator.features.tasks.model import pool_partitions
 
 Snapshot = dict[Scope, dict[str, dict[str, float]]]
 """Values by scope, subject name and metric."""
@@ -51,7 +50,7 @@ def _names(source: Source) -> list[str]:
 
 
 _SYSTEM, _HANDLER, _DISPATCHER = _names("system"), _names("handler"), _names("dispatcher")
-_POOL_TOTALS = ("queue_depth_gpt", "partitions_silent", "tasks_stuck", "usual_quiet_time")
+_POOL_TOTALS = ("queue_depth_gpt", "dispatchers_silent", "tasks_stuck", "usual_quiet_time")
 _THIS_NODE = Subject("node")
 
 
@@ -65,11 +64,18 @@ class _Worker:
     by_pool: dict[str, Sample] = field(default_factory=dict)
 
 
-class _Partition(NamedTuple):
-    heard_at_s: float
+class _PoolReport(NamedTuple):
+    """One pool in one dispatcher."""
+
     samples: dict[Subject, Sample]
     user_hashes: Sequence[int]
     handlers: Sequence[HandlerProgress]
+
+
+class _Dispatcher(NamedTuple):
+    heard_at_s: float
+    shards: int
+    pools: dict[str, _PoolReport]
 
 
 class _Instance(NamedTuple):
@@ -88,7 +94,7 @@ class Aggregator:
         slowest = config.session.for_worker(is_stateless=True)
         self._stateless_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
         self._workers: defaultdict[str, _Worker] = defaultdict(_Worker)
-        self._partitions: dict[str, _Partition] = {}
+        self._dispatchers: dict[str, _Dispatcher] = {}
         self._hangs = defaultdict[str, HangDetector](HangDetector)
         self._hang_notes: dict[str, str] = {}
         self._published: dict[Subject, dict[str, float]] = {}
@@ -105,12 +111,13 @@ class Aggregator:
             samples = _decode(heartbeat.samples)
             worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
             worker.by_pool = {subject.name: each for subject, each in samples.items() if subject.scope == "pool"}
-        if partitions := heartbeat.partition_samples:
-            for each in partitions:
-                handlers = [copy(one) for one in each.handlers]  # The originals would keep the heartbeat in memory.
-                self._partitions[each.partition] = _Partition(
-                    now_s, _decode(each.samples), each.user_hashes[:], handlers
-                )
+        if heartbeat.HasField("dispatcher"):
+            # The original handlers would keep the heartbeat in memory.
+            pools = {
+                each.pool: _PoolReport(_decode(each.samples), each.user_hashes[:], list(map(copy, each.handlers)))
+                for each in heartbeat.dispatcher.pools
+            }
+            self._dispatchers[node_id] = _Dispatcher(now_s, heartbeat.dispatcher.shards, pools)
 
     def publish(self, subject: Subject, values: Mapping[str, float | None]) -> None:
         """Set gauges that the leader computes. None removes one. Raises InvalidRequest for an unknown metric."""
@@ -126,7 +133,7 @@ class Aggregator:
         def covers(*pools: str) -> bool:
             return subject == CLUSTER or (subject.scope == "pool" and subject.name in pools)
 
-        reports = [each for name, each in self._partitions.items() if covers(name.rpartition(".")[0])]
+        reports = [each for one in self._dispatchers.values() for pool, each in one.pools.items() if covers(pool)]
         if metric == "tasks_stuck":
             return max((text for pool, text in self._hang_notes.items() if covers(pool)), default="")
         if metric == "healthy_instances":
@@ -146,9 +153,11 @@ class Aggregator:
         """Compute the current values."""
         self._drop_stale(state, now_s)
         self._update_instances(state)
-        partitions = {
-            pool.name: pool_partitions(pool.name, pool.partitions) for pool in catalog.POOLS.of(state).values()
-        }
+        known, unserved = list(catalog.POOLS.of(state)), unserved_primaries(state)
+        silent = sum(
+            name not in unserved and (name not in self._dispatchers or self._dispatchers[name].shards < count)
+            for name, count in summarize_shards(state).primaries.items()
+        )
         if now_s >= self._resources_due_s:
             self._resources = self._combine_resources()
             self._resources_due_s = now_s + min(self._interval_s, len(self._workers) / WORKERS_PER_S)
@@ -156,16 +165,15 @@ class Aggregator:
         snapshot["node"] = {
             name: {**worker.own.values, "busy_slots": worker.running_tasks} for name, worker in self._workers.items()
         }
-        pools = {*partitions, *(subject.name for subject in self._published if subject.scope == "pool")}
-        dispatched = self._combine_dispatchers(partitions, now_s)
+        pools = {*known, *(subject.name for subject in self._published if subject.scope == "pool")}
+        dispatched = {} if silent else self._combine_dispatchers(known, bool(unserved), now_s)
         parts = self._resources, self._count_instances(pools), dispatched, self._published
         for part in parts:
             for subject, values in part.items():
                 snapshot[subject.scope].setdefault(subject.name, {}).update(values)
         for name, values in snapshot["pool"].items():
             _derive_load(values)
-            reports = [self._partitions.get(each) for each in partitions.get(name, ())]
-            values["partitions_silent"] = reports.count(None)
+            values["dispatchers_silent"] = silent if name in known else 0
             values.setdefault("desired_instances", values.get("total_instances", 0))
             values.setdefault("pending_instances", 0)
             if "queue_depth" in values and (name == MODEL_POOL or "gpt_requests_per_min" in values):
@@ -175,7 +183,11 @@ class Aggregator:
 
     def _drop_stale(self, state: State, now_s: float) -> None:
         heard_s = now_s - self._stale_s
-        self._partitions = {name: each for name, each in self._partitions.items() if each.heard_at_s >= heard_s}
+        self._dispatchers = {
+            name: each
+            for name, each in self._dispatchers.items()
+            if each.heard_at_s >= heard_s and name in state.nodes and state.nodes[name].is_serving
+        }
         for name, worker in list(self._workers.items()):
             node = state.nodes.get(name)
             cutoff_s = now_s - self._stateless_stale_s if node is not None and node.is_stateless else heard_s
@@ -235,33 +247,43 @@ class Aggregator:
             },
         }
 
-    def _combine_dispatchers(
-        self, partitions: Mapping[str, list[str]], now_s: float
-    ) -> dict[Subject, dict[str, float]]:
-        readable = {name for name, report in self._partitions.items() if report.samples}
-        complete = {pool: names for pool, names in partitions.items() if readable >= set(names)}
-        has_all_pools = len(complete) == len(partitions)
+    def _combine_dispatchers(self, pools: list[str], is_partial: bool, now_s: float) -> dict[Subject, dict[str, float]]:
+        """Add up the dispatchers' reports.
+
+        They are `is_partial` while some shards have no primary. The others' tasks must still be scaled for, but the
+        counts of tasks at rest are unknown.
+        """
+        reports = {
+            pool: [each.pools[pool] for each in self._dispatchers.values() if pool in each.pools] for pool in pools
+        }
+        complete = {pool: found for pool, found in reports.items() if found and all(each.samples for each in found)}
+        has_all_pools = len(complete) == len(pools)
         samples: defaultdict[Subject, list[Sample]] = defaultdict(list)
         users: defaultdict[Subject, list[Sequence[int]]] = defaultdict(list)
-        for pool, names in complete.items():
+        slots = Counter[Subject]()
+        for pool, found in complete.items():
             whole = Subject("pool", pool)
-            for report in map(self._partitions.__getitem__, names):
-                for subject in (whole, CLUSTER) if has_all_pools else (whole,):
-                    samples[subject].append(report.samples.get(whole, Sample()))
-                    users[subject].append(report.user_hashes)
-                for subject, sample in report.samples.items():
-                    if subject.scope == "stage" or (subject.scope == "class" and has_all_pools):
-                        samples[subject].append(sample)
+            for subject in (whole, CLUSTER) if has_all_pools else (whole,):
+                samples[subject] += (own := [report.samples.get(whole, Sample()) for report in found])
+                users[subject] += (report.user_hashes for report in found)
+                slots[subject] += round(max(each.values.get("slots", 0) for each in own))  # All see the same ones.
+            for subject, sample in (item for report in found for item in report.samples.items()):
+                if subject.scope == "stage" or (subject.scope == "class" and has_all_pools):
+                    samples[subject].append(sample)
         combined = {subject: combine(each, _DISPATCHER) for subject, each in samples.items()}
+        for subject, values in combined.items():
+            values.update({"slots": slots[subject]} if "slots" in values else {})
+            for name in ("dead_letters", "tasks_delayed") if is_partial else ():
+                values.pop(name, None)
         for subject, sketches in users.items():
             combined[subject]["active_users"] = count_users(sketches)
         self._hang_notes = {}
-        for pool, names in complete.items():
+        for pool, found_reports in complete.items():
             values = combined[Subject("pool", pool)]
-            handlers = (one for name in names for one in self._partitions[name].handlers)
-            found = self._hangs[pool].assess(handlers, values, now_s)
-            values |= found.values
-            self._hang_notes[pool] = found.notes.get("tasks_stuck", "")
+            handlers = (one for report in found_reports for one in report.handlers)
+            hangs = self._hangs[pool].assess(handlers, values, now_s)
+            values |= hangs.values
+            self._hang_notes[pool] = hangs.notes.get("tasks_stuck", "")
         return combined
 
     def _complete_cluster(self, cluster: dict[str, float], pools: list[dict[str, float]], state: State) -> None:

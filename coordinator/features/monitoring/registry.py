@@ -45,7 +45,7 @@ class Metric(NamedTuple):
     unit: str
     """"%" (0 to 100), "ms", "/s", "/min", "bytes", "bytes/s", "days", or empty for a count."""
     aggregation: Aggregation
-    """How the values of workers or partitions combine. Means of events are weighted by the number of events."""
+    """How the values of workers or dispatchers combine. Means of events are weighted by the number of events."""
     description: str
     source: Source
     scopes: tuple[Scope, ...]
@@ -160,7 +160,7 @@ METRICS: dict[str, Metric] = {
         ("unhealthy_instances", "", "sum", "Instances that report unhealthy, or are suspect or down."),
         ("desired_instances", "", "sum", "Instances that the autoscaler wants; total_instances for other pools."),
         ("pending_instances", "", "sum", "Instances that a scale-out is still starting; 0 while starts fail."),
-        ("partitions_silent", "", "sum", "Partitions whose dispatcher does not report."),
+        ("dispatchers_silent", "", "max", "Shard workers that do not report on the tasks of all their shards."),
         ("demand_forecast", "", "sum", "Demand expected in 15 minutes."),
         ("start_failures", "", "max", "Consecutive failed starts of instances."),
     ),

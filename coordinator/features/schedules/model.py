@@ -145,7 +145,7 @@ class Run:
         if run.finished_unix_ms:
             state = state_name(run.state) if run.state else "unknown"
         else:
-            state = "unfinished" if run.is_queued else "submitting"
+            state = "unfinished"
         return cls(run.task_id, state, run.due_unix_ms, run.finished_unix_ms or None, run.error)
 
 

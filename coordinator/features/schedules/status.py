@@ -1,6 +1,6 @@
 """Decide what a schedule does next. Pure; the functions that take a status to advance change it in place.
 
-A run goes through three writes: claimed, queued and finished. Times that pass while it is unfinished are skipped, and
+One write claims a run and stores its task. Times that pass while it is unfinished are skipped, and
 all times that passed before a claim count as one. So runs never overlap, and an outage is followed by one run.
 """
 
@@ -13,18 +13,12 @@ from typing import NamedTuple
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo, ScheduleStatus
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.keys import SYSTEM_PREFIX, TIMER_PREFIX
 from coordinator.features.schedules.model import time_after
-from coordinator.features.tasks.model import ERROR_CHARS_MAX, FINAL_STATES
+from coordinator.features.tasks.model import ERROR_CHARS_MAX
 
 FINISHED_KEPT_MS = 86_400_000
 """How long a one-time schedule stays visible after its run."""
-POLL_MS_MIN = 1_000
-POLL_MS_MAX = 3_600_000
-"""An unfinished run is looked up when its age has doubled, and when its schedule is due."""
-OVERDUE_POLL_MS_MAX = 10_000
-REPLAY_WITHIN_MS = 30_000
-"""A replay happens this soon after its claim, or not at all. The schedule waits for it twice as long."""
 
 
 class Rows(NamedTuple):
@@ -35,8 +29,11 @@ class Rows(NamedTuple):
     status: ScheduleStatus
     definition_version: int = 0
     status_version: int = 0
-    generation: int = 0
-    """The user's generation when the rows were read."""
+
+
+def timer_key(name: str, at_ms: int) -> str:
+    """Return the key of the row that makes a user's owner look at a schedule. Any write of a schedule adds one."""
+    return f"{TIMER_PREFIX}{at_ms:014d}/s{name}"
 
 
 def describe(rows: Rows) -> ScheduleInfo:
@@ -81,7 +78,7 @@ def adopt(user: str, rows: Rows) -> None:
         return
     if definition is None:
         run = copy(status.last_run) if has_open_run(status) else None
-        status.CopyFrom(ScheduleStatus(runs=status.runs, last_run=run))
+        status.CopyFrom(ScheduleStatus(runs=status.runs, last_run=run, timer_unix_ms=status.timer_unix_ms))
         return
     has_run = status.HasField("finished") and is_current(rows)  # Repeating the call must not repeat the run.
     status.ClearField("finished")
@@ -106,8 +103,10 @@ def retire(rows: Rows) -> None:
 def idle_until_ms(rows: Rows) -> float:
     """Return when the schedule next needs attention: 0 for now, or infinity."""
     status = rows.status
-    if not is_adopted(rows) or has_open_run(status) or is_spent(rows):
+    if not is_adopted(rows) or is_spent(rows):
         return 0
+    if has_open_run(status):  # The end of its task sets a timer.
+        return math.inf
     if rows.definition is not None:
         return math.inf if status.is_paused else status.next_unix_ms or math.inf
     if status.HasField("finished"):
@@ -124,8 +123,7 @@ def submission(user: str, name: str, definition: ScheduleDefinition) -> task_pb2
         priority=definition.priority,
         priority_max=definition.priority_max,
         instance_pool=definition.instance_pool,
-        idempotency_key=f"{SYSTEM_PREFIX}schedule/{name}",  # Makes the first attempt look for a sealed journal.
-        is_scheduled=True,
+        idempotency_key=f"{SYSTEM_PREFIX}schedule/{name}",
         schedule=name,
     )
 
@@ -148,17 +146,8 @@ def claim_replay(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> No
     run = status.last_run
     if run.task_id != task.id:
         run.task_id, run.due_unix_ms = task.id, task.submitted_unix_ms
-    run.claimed_unix_ms, run.is_queued, run.replayed_finish_unix_ms = now_ms, True, task.finished_unix_ms
+    run.claimed_unix_ms = now_ms
     run.state, run.finished_unix_ms, run.error = task_pb2.TASK_STATE_UNSPECIFIED, 0, ""
-
-
-def has_ended(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> bool:
-    """Return whether the open run's record is final, and is not about to be replayed."""
-    run = status.last_run
-    is_replay_due = (
-        task.finished_unix_ms == run.replayed_finish_unix_ms and now_ms < run.claimed_unix_ms + 2 * REPLAY_WITHIN_MS
-    )
-    return task.state in FINAL_STATES and not is_replay_due
 
 
 def note_error(status: ScheduleStatus, error: str, at_ms: int) -> None:
@@ -173,7 +162,7 @@ def finish(user: str, rows: Rows, task: task_pb2.Task) -> None:
     run.state, run.finished_unix_ms, run.error = task.state, task.finished_unix_ms, ""
     if task.state == task_pb2.TASK_STATE_EXPIRED:  # Its own error can describe the tasks of other users.
         note_error(status, "the task expired while it was waiting for an instance", task.finished_unix_ms)
-        if not task.attempts and not task.pipeline.stage and not run.replayed_finish_unix_ms:
+        if not task.attempts and not task.pipeline.stage and task.run_unix_ms == task.submitted_unix_ms:
             make_due_again(rows)
             return
     elif task.error:
@@ -187,13 +176,3 @@ def make_due_again(rows: Rows) -> None:
     status, run = rows.status, rows.status.last_run
     if run.timing == status.timing:
         status.next_unix_ms = run.due_unix_ms
-
-
-def poll_at_ms(user: str, rows: Rows, now_ms: int) -> int:
-    """Return when to look at an unfinished run again."""
-    status = rows.status
-    delay_ms = min(max(now_ms - status.last_run.claimed_unix_ms, POLL_MS_MIN), POLL_MS_MAX)
-    if status.is_paused or not status.next_unix_ms:
-        return now_ms + delay_ms
-    due_ms = time_after(user, rows.name, status.timing, now_ms)
-    return min(now_ms + delay_ms, due_ms) if due_ms > now_ms else now_ms + min(delay_ms, OVERDUE_POLL_MS_MAX)

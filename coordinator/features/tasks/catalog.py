@@ -4,7 +4,6 @@ The latest permitted registration of a name wins (ownership.py). Definitions out
 scale to zero and two versions of an application can overlap. If the winner's instances are gone, as after a failed
 roll, those that still serve the name register it again. A name that only a departed version has is hidden while its
 workers are down, and deleted once they are removed or run another version.
-A pool's partition count never changes, because task ids depend on it.
 Rows are protobuf messages and must not be modified.
 """
 
@@ -85,11 +84,8 @@ def build_catalog(state: State) -> Catalog:
         tasks=dict(TASKS.of(state)),
         pipelines=dict(PIPELINES.of(state)),
         instances={instance.id: instance for instance in list_instances(state)},
-        partitions={pool.name: pool.partitions for pool in POOLS.of(state).values()},
+        pools=sorted(POOLS.of(state)),
     )
-    for pool in POOLS.sorted_rows(state):
-        for name in pool.former_names:
-            catalog.former_pools[name].pools.append(pool.name)
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):
         del (catalog.tasks if name in catalog.tasks else catalog.pipelines)[name]
     mark_orphans(catalog)
@@ -156,8 +152,7 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
         check_pool_sizes(app, TASKS.of(draft), PIPELINES.of(draft))
     for pool in pool_names(app):
         if pool not in POOLS.of(draft):
-            POOLS.put(draft, PoolDefinition(name=pool, partitions=command.partitions.get(pool) or 1))
-    _record_moves(draft, before)
+            POOLS.put(draft, PoolDefinition(name=pool))
     INSTANCES.put(draft, copy(app.instance))
     # A version can drop a whole pool. No instance then serves it, but this worker has seen both versions.
     terms = command.terms if command.HasField("terms") else None
@@ -182,7 +177,7 @@ def _delete_abandoned(draft: Draft, dropped: Iterable[tuple[str, str]] = ()) -> 
 
 
 def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None:
-    names, before = sorted(set(command.names)), _pools_by_name(draft)
+    names = sorted(set(command.names))
     for name in names:
         if name not in TASKS.of(draft) and name not in PIPELINES.of(draft):
             advice = "see `clusterctl tasks catalog`"
@@ -194,23 +189,11 @@ def _delete_definitions(draft: Draft, command: DeleteDefinitionsRequest) -> None
         for stage in pipeline.stages:
             if stage.task in names:
                 raise Refused(RefusalReason.PRECONDITION, f"pipeline {name!r} uses {stage.task!r}; delete it too")
-    _record_moves(draft, before)
 
 
 def _pools_by_name(draft: Draft) -> dict[str, str]:
     pools = {name: task.pool for name, task in TASKS.of(draft).items()}
     return pools | {name: pools[pipeline.stages[0].task] for name, pipeline in PIPELINES.of(draft).items()}
-
-
-def _record_moves(draft: Draft, before: dict[str, str]) -> None:
-    if draft.cluster_version < 2 or (after := _pools_by_name(draft)) == before:
-        return
-    for _, pool in sorted(POOLS.of(draft).items()):
-        names = {*pool.former_names, *(name for name in before if before[name] == pool.name)}
-        if (former := sorted(name for name in names if after.get(name) != pool.name)) != list(pool.former_names):
-            changed = copy(pool)
-            changed.former_names[:] = former
-            POOLS.put(draft, changed)
 
 
 def _check_definitions(draft: Draft) -> None:

@@ -27,8 +27,8 @@ class CatalogCache(TableCache):
         """A worker sets this before the first fetch, to omit the other instances."""
         self.current = catalog_pb2.Catalog()
         """The latest catalog; empty before the first fetch. It is replaced, never modified."""
-        self.moves = 0
-        """Rises whenever `current` shows that a name has changed its pool."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called as soon as `current` has been replaced."""
 
     async def get(self, is_complete: Callable[[catalog_pb2.Catalog], bool] = lambda _: True) -> catalog_pb2.Catalog:
         """Return the cached catalog, refreshing it in the background if it is old.
@@ -70,8 +70,8 @@ class CatalogCache(TableCache):
             return
         self._version, self._digest = response.version, response.digest
         if response.HasField("catalog"):
-            self.moves += response.catalog.former_pools != self.current.former_pools
             self.current = response.catalog
+            self.on_change()
 
     async def _request(self, consistency: Consistency, timeout_s: float) -> catalog_pb2.GetCatalogResponse:
         request = catalog_pb2.GetCatalogRequest(

@@ -1,4 +1,4 @@
-"""Priority classes, partitions, task ids and the system keys that tasks use."""
+"""Priority classes, task ids, and where tasks are stored."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import hashlib
 import json
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
-from coordinator.common.model.keys import SYSTEM_PREFIX, key_hash
+from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
 
 T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
@@ -28,10 +28,11 @@ BATCH_BYTES = 2 << 20
 """A message is closed once it reaches this size. With one more record, it stays far below gRPC's 16 MiB."""
 LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
-"""Total size of one task's step names and results."""
+NEVER_MS = 10**14
+"""The time of what has none, such as the expiry of a task that has waited."""
 ERROR_CHARS_MAX = 1_024
 TAKEN_MAX = 32
-"""Messages that one commit can take. Each adds two rows to it."""
+"""Messages that one commit can take."""
 INTERRUPTIONS_MAX = 5
 """After this many, a task runs to its end and newer messages wait."""
 ON_BUSY = {"queue": catalog_pb2.ON_BUSY_QUEUE, "interrupt": catalog_pb2.ON_BUSY_INTERRUPT}
@@ -46,6 +47,16 @@ FINAL_STATES = frozenset(
     }
 )
 REPLAYABLE_STATES = frozenset({task_pb2.TASK_STATE_FAILED, task_pb2.TASK_STATE_EXPIRED})
+
+
+RETRIED_OUTCOMES = frozenset(
+    {
+        task_pb2.ATTEMPT_OUTCOME_FAILED,
+        task_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
+        task_pb2.ATTEMPT_OUTCOME_LOST,
+        task_pb2.ATTEMPT_OUTCOME_CRASHED,
+    }
+)
 
 
 class TaskClass(NamedTuple):
@@ -102,63 +113,35 @@ def parse_state(name: str) -> task_pb2.TaskState.ValueType:
     return STATES[name]
 
 
-# A partition is named "POOL.INDEX" and has one dispatcher. A task id is "POOL.INDEX.TOKEN".
-
-_TASK_ID = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,62}\.(?:0|[1-9][0-9]{0,2}))\.[0-9a-f]{24}")
-
-
-def pool_partitions(pool: str, count: int) -> list[str]:
-    """Return the names of a pool's partitions."""
-    return [f"{pool}.{index}" for index in range(count)]
+# A task's *home* is its user, or a system key if it has none. Its id is the home's key hash, a dash and a token.
+_TASK_ID = re.compile(r"[0-9a-f]{16}-[0-9a-f]{24}")
+SYSTEM_HOMES = [f"{JOURNAL_PREFIX}home/{index}" for index in range(64)]
+"""One key for each task without a user would split shards, which count their users."""
+_SYSTEM_HOME_AT = {key_hash(home): home for home in SYSTEM_HOMES}
 
 
-def split_partition(partition: str) -> tuple[str, int]:
-    """Return the pool and index of a valid partition name."""
-    pool, _, index = partition.rpartition(".")
-    return pool, int(index)
+def home_of(submission: task_pb2.TaskSubmission) -> str:
+    """Return where a submission is stored. It must have an idempotency key or a nonce."""
+    if submission.user:
+        return submission.user
+    if submission.parent_id and (home := _SYSTEM_HOME_AT.get(task_hash(submission.parent_id))):
+        return home
+    return SYSTEM_HOMES[hashlib.blake2b(_identity(submission)).digest()[0] % len(SYSTEM_HOMES)]
 
 
-def choose_partition(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
-    """Return a submission's partition. All tasks of one user in a pool share one. Raises UnknownTask."""
-    return partition_in(find_definition(catalog, submission.name).pool, submission, catalog)
-
-
-def former_pools(catalog: catalog_pb2.Catalog, name: str) -> Sequence[str]:
-    """Return the pools that a task or pipeline has left."""
-    return catalog.former_pools[name].pools if name in catalog.former_pools else ()
-
-
-def possible_partitions(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> list[str]:
-    """Return a submission's partition, and then those that it had in former pools. Raises UnknownTask."""
-    former = former_pools(catalog, submission.name)
-    return [choose_partition(submission, catalog), *(partition_in(pool, submission, catalog) for pool in former)]
-
-
-def is_known_in(pool: str, name: str, catalog: catalog_pb2.Catalog) -> bool:
-    """Return whether a name is defined, and belongs or has belonged to a pool."""
-    is_defined = name in catalog.tasks or name in catalog.pipelines
-    return is_defined and (find_definition(catalog, name).pool == pool or pool in former_pools(catalog, name))
-
-
-def partition_in(pool: str, submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> str:
-    """Return the partition that a submission has in the given pool."""
-    key = submission.user or hashlib.blake2b(_identity(submission)).hexdigest()
-    return f"{pool}.{key_hash(key) % catalog.partitions.get(pool, 1)}"
-
-
-def new_task_id(submission: task_pb2.TaskSubmission, partition: str, secret: bytes, erased: int = 0) -> str:
+def new_task_id(submission: task_pb2.TaskSubmission, secret: bytes, generation: int = 0) -> str:
     """Derive a task's id from its idempotency key or nonce. Nobody can compute it without the cluster's `secret`.
 
     The idempotency key has no record of its own, so it cannot outlive its task.
 
     Args:
-        erased: The generation of the user's last erasure in this partition, or 0. With it, a key that is used again
-            gives another id, so an old id never leads to the new task. A child's key is never used again.
+        generation: The user's. With it, a key that is used again after an erasure gives another id, so an old id never
+            leads to the new task. A child's key is never used again.
     """
     identity = _identity(submission)
-    if erased and submission.idempotency_key and not submission.parent_id:
-        identity += b"%d" % erased
-    return f"{partition}.{hashlib.blake2b(identity, key=secret, digest_size=12).hexdigest()}"
+    if generation and submission.idempotency_key and not submission.parent_id:
+        identity += b"%d" % generation
+    return f"{key_hash(home_of(submission)):016x}-{hashlib.blake2b(identity, key=secret, digest_size=12).hexdigest()}"
 
 
 def add_nonce(submission: task_pb2.TaskSubmission) -> None:
@@ -173,16 +156,11 @@ def _identity(submission: task_pb2.TaskSubmission) -> bytes:
     return json.dumps([submission.name, submission.user, submission.parent_id, key]).encode()
 
 
-def task_partition(task_id: str) -> str:
-    """Return the partition that owns a task. Raises TaskNotFound if the id is malformed."""
-    if match := _TASK_ID.fullmatch(task_id):
-        return match[1]
+def task_hash(task_id: str) -> int:
+    """Return the key hash of a task's home. Raises TaskNotFound if the id is malformed."""
+    if _TASK_ID.fullmatch(task_id):
+        return int(task_id[:16], 16)
     raise TaskNotFound(f"invalid task id {task_id[:100]!r}; use the id returned by the submission")
-
-
-def partition_key(partition: str) -> str:
-    """Return the system key of a partition. The primary of the key's shard hosts the dispatcher."""
-    return f"{SYSTEM_PREFIX}tasks/{partition}"
 
 
 def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:

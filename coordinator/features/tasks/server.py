@@ -91,10 +91,7 @@ class CatalogService(CatalogServiceServicer):
         await self._wait_for_session(request.instance, context)
         if request.unless_healthy_pools:
             await self._require_no_healthy_peer(request, context)
-        partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
-        command = command_pb2.Command(
-            register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions, terms=terms)
-        )
+        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, terms=terms))
         try:
             await self._master.submit(command, request.request_id, context)
         except Refused as error:

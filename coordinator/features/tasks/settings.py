@@ -70,14 +70,11 @@ class PoolSettings:
     """Share of instances that may be ejected for failing tasks. It does not limit exclusion by health checks."""
     panic_percent: Annotated[int, Range(1, 100)] = 50
     """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
-    partitions: Annotated[int, Range(1, 256)] = 1
-    """Dispatchers that share the pool by user hash. Fixed when the pool is first registered. Each
-    instance needs at least as many slots."""
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0
-    """Slots per partition that only P0 tasks may use. Other classes always keep at least one slot."""
+    """Slots of the pool that only P0 tasks may use. Other classes always keep at least one slot."""
     waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000
-    """Unfinished tasks per queue and partition, except those in a long wait. Further submissions are refused. One user
-    can fill 90 % of it."""
+    """Unfinished tasks per queue, except those that are delayed or in a long wait. Further submissions are refused.
+    One user can fill 90 % of it. Each shard worker learns of the others' tasks a second late, so a burst can exceed it."""
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
     cross_user_instances: bool = False
@@ -93,7 +90,7 @@ class TaskSettings:
     """Task queues."""
 
     lease_s: Annotated[float, Range(0.2, 3600)] = 10.0
-    """An instance that cannot reach its dispatcher for this long loses its running tasks. Keep it above the shard
+    """An instance that cannot reach a task's owner for this long loses that task. Keep it above the shard
     failover time."""
     attempts_max: Annotated[int, Range(1, 1000)] = 3
     """Default number of runs before a task becomes a dead letter."""
@@ -111,11 +108,11 @@ class TaskSettings:
     dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0
     """How long a failed task is kept."""
     history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
-    """Budget for each partition's finished tasks and, separately, for each shard's journals. Beyond it, the oldest
-    finished tasks are deleted early. Dead letters do not count against a partition's budget."""
+    """Budget for each shard's tasks with their journals. Beyond it, the oldest finished tasks of the users who have the
+    most are deleted early. It is also the limit for one task's journal."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
-    """Size of one user's unfinished tasks and dead letters in a partition at which further submissions and signals are
-    refused. Tasks without a user share eight times this. Values that are stored as blobs do not count."""
+    """Size of one user's unfinished tasks and dead letters, with their journals, at which further submissions and
+    signals are refused. Tasks without a user are spread over 64 such shares. Values stored as blobs do not count."""
     pools: tuple[PoolSettings, ...] = ()
     sources: tuple[SourceSettings, ...] = ()
 

@@ -1,4 +1,4 @@
-"""Add up the statistics of partitions into one summary per pool or queue. Pure."""
+"""Add up the statistics of dispatchers into one summary per pool or queue. Pure."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import TypeVar
 
-from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
 from coordinator.common.model.formatting import format_names
 from coordinator.features.tasks.model import CLASSES, QUEUES
+from coordinator.features.tasks.router import describe_silent
 
 T = TypeVar("T")
 
@@ -54,7 +55,7 @@ class PoolSummary:
     balancer: str
     """Empty if each class uses its default."""
     dispatchers: list[str]
-    """The worker that hosts each partition; empty for one that did not answer."""
+    """The shard workers that have answered."""
     instances: list[InstanceSummary]
     slots: int
     """Slots of the instances that accept tasks."""
@@ -64,22 +65,25 @@ class PoolSummary:
     problems: list[str]
 
 
-def summarize_queues(partitions: Iterable[PartitionStats]) -> list[QueueSummary]:
+def summarize_queues(stats: GetPoolStatsResponse) -> list[QueueSummary]:
     """Return the queues of each pool, in priority order."""
-    return [_queue(group, name) for group in _group(partitions, lambda each: each.pool) for name in QUEUES]
+    return [
+        _queue(group, name, stats.silent_shards)
+        for group in _group(stats.pools, lambda each: each.pool)
+        for name in QUEUES
+    ]
 
 
-def summarize_pools(partitions: Iterable[PartitionStats]) -> list[PoolSummary]:
+def summarize_pools(stats: GetPoolStatsResponse) -> list[PoolSummary]:
     """Return the pools, sorted by name."""
-    return [_pool(group) for group in _group(partitions, lambda each: each.pool)]
+    return [_pool(group, stats.silent_shards) for group in _group(stats.pools, lambda each: each.pool)]
 
 
-def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
-    classes = [stats for each in partitions for stats in each.classes if CLASSES[stats.priority].queue == name]
+def _queue(dispatchers: Sequence[PoolStats], name: str, silent_shards: Sequence[int]) -> QueueSummary:
+    classes = [stats for each in dispatchers for stats in each.classes if CLASSES[stats.priority].queue == name]
     started = sum(stats.started_total for stats in classes)
-    unanswered = _first(each.problem for each in partitions)
     return QueueSummary(
-        pool=partitions[0].pool,
+        pool=dispatchers[0].pool,
         name=name,
         ready=sum(stats.ready for stats in classes),
         delayed=sum(stats.delayed for stats in classes),
@@ -88,40 +92,41 @@ def _queue(partitions: Sequence[PartitionStats], name: str) -> QueueSummary:
         dead=sum(stats.dead for stats in classes),
         oldest_ready_s=max((stats.oldest_ready_s for stats in classes), default=0.0),
         sla_share=sum(stats.started_in_sla_total for stats in classes) / started if started else None,
-        problem=f"dispatcher unavailable: {unanswered}" if unanswered else "",
+        problem=f"the counts are incomplete: {describe_silent(silent_shards)}" if silent_shards else "",
     )
 
 
-def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
-    queues = summarize_queues(partitions)
-    offers = [instance for each in partitions for instance in each.instances]
-    slots = sum(offer.slots for offer in offers if not offer.excluded_reason)
+def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> PoolSummary:
+    queues = [_queue(dispatchers, name, silent_shards) for name in QUEUES]
+    offers = [instance for each in dispatchers for instance in each.instances]
+    instances = [
+        InstanceSummary(
+            id=group[0].id,
+            slots=max(offer.slots for offer in group),
+            running=sum(offer.running for offer in group),
+            excluded_reason=_first(offer.excluded_reason for offer in group),
+            is_dedicated=any(offer.is_dedicated for offer in group),
+            app_version=_first(offer.app_version for offer in group),
+        )
+        for group in _group(offers, lambda offer: offer.id)
+    ]
+    slots = sum(each.slots for each in instances if not each.excluded_reason)
     problems = list(dict.fromkeys(queue.problem for queue in queues if queue.problem))
     # An idle pool may have scaled to zero on purpose.
     if not slots and (ready := sum(queue.ready for queue in queues)):
         start = "start a worker with --app, unless the pool is autoscaled"
-        advice = f"see `clusterctl pools show {partitions[0].pool}`" if offers else start
+        advice = f"see `clusterctl pools show {dispatchers[0].pool}`" if offers else start
         problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
-    elif unoffered := sum((Counter(each.unoffered) for each in partitions), Counter[str]()):
+    elif unoffered := sum((Counter(each.unoffered) for each in dispatchers), Counter[str]()):
         problems.append(
             f"no instance offers {format_names(sorted(unoffered))} ({unoffered.total()} ready); start a worker whose "
             "app has that in this pool, or cancel the tasks"
         )
     return PoolSummary(
-        name=partitions[0].pool,
-        balancer=_first(each.balancer for each in partitions),
-        dispatchers=[each.dispatcher_id for each in partitions],
-        instances=[
-            InstanceSummary(
-                id=group[0].id,
-                slots=sum(offer.slots for offer in group),
-                running=sum(offer.running for offer in group),
-                excluded_reason=_first(offer.excluded_reason for offer in group),
-                is_dedicated=any(offer.is_dedicated for offer in group),
-                app_version=_first(offer.app_version for offer in group),
-            )
-            for group in _group(offers, lambda offer: offer.id)
-        ],
+        name=dispatchers[0].pool,
+        balancer=_first(each.balancer for each in dispatchers),
+        dispatchers=[each.dispatcher_id for each in dispatchers if each.dispatcher_id],
+        instances=instances,
         slots=slots,
         running=sum(queue.running for queue in queues),
         waiting=sum(queue.ready + queue.delayed + queue.blocked for queue in queues),

@@ -1,4 +1,4 @@
-"""The limits of waits and signals, which the SDK, the client and the dispatcher all check. Pure."""
+"""The limits of waits and signals, which the SDK, the client and the owner all check. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WAIT_S_MAX = 366 * DAY_S
 SIGNAL_BYTES_MAX = 64 << 10
 SIGNALS_MAX = 100
 SIGNALS_BYTES_MAX = 256 << 10
-"""A task's pending signals are part of its queue record."""
+"""A task's pending signals are part of its row."""
 WAITS_MAX = 1000
 """The signal names that a handler can wait for at once. With more children than this, it stays in memory."""
 CONDITION_BYTES_MAX = 1 << 20
@@ -65,14 +65,19 @@ def parse_value(text: str | bytes) -> object:
 
 def check_signal(signal: TaskSignal) -> None:
     """Raise InvalidRequest unless `new_signal` could have made a signal."""
-    check_signal_name(signal.name)
-    _check_size(signal)
-    if not re.fullmatch("[0-9a-f]{24}", signal.id):
-        raise InvalidRequest(f"invalid signal id {signal.id[:100]!r}; use 24 hexadecimal digits")
+    check_signal_form(signal)
     try:
         to_json(json.loads(signal.value))
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the value of signal {signal.name!r} is not valid JSON: {error}") from None
+
+
+def check_signal_form(signal: TaskSignal) -> None:
+    """Like `check_signal`, but without parsing the value."""
+    check_signal_name(signal.name)
+    _check_size(signal)
+    if not re.fullmatch("[0-9a-f]{24}", signal.id):
+        raise InvalidRequest(f"invalid signal id {signal.id[:100]!r}; use 24 hexadecimal digits")
 
 
 def check_room(task_id: str, pending: Sequence[TaskSignal], signal: TaskSignal, is_awaited: bool) -> None:

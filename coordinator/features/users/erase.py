@@ -1,4 +1,4 @@
-"""Erase a user: the shard first, which stops all old writes, then the dispatchers, the ledger and the caches."""
+"""Erase a user: the shard first, with the user's tasks, then the ledger and the caches."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.tls import attribution
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.tasks import model
-from coordinator.features.tasks.client import open_router
 
 CALL_S_MIN = 10.0
 """A worker works for some seconds before it answers."""
@@ -41,20 +39,8 @@ async def read_generation(connection: Connection, user: str) -> user_pb2.UserGen
 
 async def erase(connection: Connection, user: str) -> None:
     """See `AsyncUsersClient.erase`."""
-    above = (await read_generation(connection, user)).number
-    while True:
-        erased = await _erase_rows(connection, user, above)
-        problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
-        # Only now, so that a pool that is missing from the catalog starts after the erasure.
-        partitions = await _note(problems, "the list of pools", _list_partitions(connection)) or []
-        in_use = await asyncio.gather(
-            *(
-                _note(problems, f"the queues of {each}", _erase_tasks(connection, user, erased.generation, each))
-                for each in partitions
-            )
-        )
-        if not (above := max(filter(None, in_use), default=0)):
-            break
+    erased = await _erase_rows(connection, user, (await read_generation(connection, user)).number)
+    problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
     await _note(problems, "the usage history", connection.shared(AsyncQuotasClient).erase_history(user))
     await _note(problems, "the list of workers", _erase_caches(connection, user, problems))
     if problems:
@@ -85,22 +71,6 @@ async def _erase_rows(connection: Connection, user: str, above: int) -> user_pb2
             "until then"
         ) from None
     return response
-
-
-async def _list_partitions(connection: Connection) -> list[str]:
-    cache = connection.shared(open_router).catalog
-    await cache.refresh()  # This one may join a fetch that began too early.
-    counts = (await cache.refresh()).partitions
-    return [name for pool, count in counts.items() for name in model.pool_partitions(pool, count)]
-
-
-async def _erase_tasks(connection: Connection, user: str, generation: int, partition: str) -> int:
-    """Return 0, or the generation that another erasure has to exceed."""
-    request = user_pb2.EraseUserTasksRequest(user=user, generation=generation, partition=partition)
-    while True:
-        response = await _call_primary(connection, model.partition_key(partition), "EraseUserTasks", request)
-        if response.is_done or response.generation_in_use:
-            return int(response.generation_in_use)
 
 
 async def _erase_caches(connection: Connection, user: str, problems: dict[str, str]) -> None:

@@ -20,6 +20,7 @@ from coordinator.features.blobs.reference import WORKSPACE_KEY, Reference, name_
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.schedules.model import check_definition, check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
+from coordinator.features.schedules.status import timer_key
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
 from coordinator.features.users.model import IMPORT_KEY, Contents
 
@@ -121,6 +122,7 @@ def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
             # Unlike PutSchedule, this needs no app. The task is looked up when the schedule is resumed and runs.
             yield [
                 Mutation(key=SCHEDULE_PREFIX + name, put=definition.SerializeToString()),
+                Mutation(key=timer_key(name, 0), put=b""),
                 Mutation(key=SCHEDULE_STATUS_PREFIX + name, put=ScheduleStatus(is_paused=True).SerializeToString()),
             ]
         case "part":

@@ -35,7 +35,7 @@ def confine_report(request: OpenRequest, terms: WorkerTerms) -> bool:
         return False
     heartbeat = request.heartbeat
     heartbeat.ClearField("launches")
-    heartbeat.ClearField("partition_samples")
+    heartbeat.ClearField("dispatcher")
     for index, sample in reversed(list(enumerate(heartbeat.samples))):
         if sample.scope == "pool" and not allows_pool(terms, sample.name):
             del heartbeat.samples[index]

@@ -14,6 +14,7 @@ from typing import Any
 
 import grpc
 import pytest
+from worker_agent.tasks.timers.layout import turn_mutations
 
 from coordinator.api import records
 from coordinator.api.v1 import (
@@ -47,7 +48,6 @@ from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
-from worker_agent.tasks.timers.layout import turn_mutations
 
 pytestmark = pytest.mark.full
 

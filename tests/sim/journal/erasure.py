@@ -7,6 +7,10 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
+from worker_agent.tasks.dispatcher.driver import Dispatcher
+from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN
+from worker_agent.tasks.journal.store import Journals
+
 from coordinator.api.v1 import catalog_pb2
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
@@ -17,10 +21,7 @@ from tests.sim.journal.world import LONG_S, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL
 from worker_agent import Context
 from worker_agent.tasks.dispatcher import records
-from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
-from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN
-from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.owner.lifecycle import SUCCEEDED
 from worker_agent.users.rows import erase_step
 
 NEW = "second"

@@ -10,6 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from worker_agent.tasks.dispatcher.driver import Dispatcher
+from worker_agent.tasks.journal.layout import OPEN
+
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY
@@ -17,10 +20,8 @@ from tests.sim.journal.world import RESTORE_EVENTS, USER, Fault, Scenario, World
 from tests.support.drivers.dispatcher import POOL, submission
 from worker_agent import App, Context
 from worker_agent.tasks.dispatcher import records
-from worker_agent.tasks.dispatcher.decisions.lifecycle import FAILED, SUCCEEDED
-from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.rpc import queries
-from worker_agent.tasks.journal.layout import OPEN
+from worker_agent.tasks.owner.lifecycle import FAILED, SUCCEEDED
+from worker_agent.tasks.rpc import queries
 
 
 @dataclass(frozen=True)

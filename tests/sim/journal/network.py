@@ -11,11 +11,12 @@ from copy import copy
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from worker_agent.tasks.dispatcher.driver import Dispatcher
+
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
 from tests.sim.event_loop import SimLoop
-from worker_agent.tasks.dispatcher.driver import Dispatcher
 
 T = TypeVar("T")
 LATENCY_S = 0.001

@@ -14,6 +14,12 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
+from worker_agent.tasks.journal.layout import HEAD
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.schedule_service import ScheduleService
+from worker_agent.tasks.timers.host import Timers
+from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX
+
 from coordinator.api.v1 import catalog_pb2, schedule_pb2
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
@@ -29,13 +35,8 @@ from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import FakeHost
 from worker_agent import Context
 from worker_agent.tasks.dispatcher import records
-from worker_agent.tasks.dispatcher.decisions.lifecycle import SUCCEEDED
-from worker_agent.tasks.dispatcher.rpc import queries
-from worker_agent.tasks.journal.layout import HEAD
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.schedule_service import ScheduleService
-from worker_agent.tasks.timers.host import Timers
-from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX
+from worker_agent.tasks.owner.lifecycle import SUCCEEDED
+from worker_agent.tasks.rpc import queries
 
 CHILD, RUN = "second", "chat"
 CATALOG = catalog_pb2.Catalog(

@@ -19,6 +19,12 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar, cast
 from unittest import mock
 
+from worker_agent.tasks.dispatcher.driver import Dispatcher
+from worker_agent.tasks.executor.full_users import FullUsers
+from worker_agent.tasks.journal.collector import NO_RECORD, Collector
+from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, STEPS
+from worker_agent.tasks.journal.store import Journals
+
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import JournalBatch, JournalHead
 from coordinator.api.v1.state_pb2 import ScanRequest, WriteRequest
@@ -38,16 +44,11 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Changes, Invocation, StartStep
 from worker_agent.tasks.dispatcher import holders, records
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, SUCCEEDED
-from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.rpc import queries
 from worker_agent.tasks.executor.attempt import Attempt, Services
 from worker_agent.tasks.executor.commands import AnnounceMessage
-from worker_agent.tasks.executor.full_users import FullUsers
 from worker_agent.tasks.executor.stream import DispatcherStream
-from worker_agent.tasks.journal.collector import NO_RECORD, Collector
-from worker_agent.tasks.journal.layout import DONE, HEAD, OPEN, ROWS, STEPS
-from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.owner.lifecycle import CANCELLED, FAILED, SUCCEEDED
+from worker_agent.tasks.rpc import queries
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 T = TypeVar("T")

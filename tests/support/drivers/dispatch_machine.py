@@ -8,6 +8,9 @@ from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
+from worker_agent.tasks.dispatcher.failures import has_attempts_left
+from worker_agent.tasks.dispatcher.table import Turn
+
 from coordinator.api.v1.dispatch_pb2 import AttemptTiming, ExecutorFrame, TaskAssignment
 from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
@@ -15,10 +18,8 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import FINAL_STATES
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, POOL, hello, result_frame, submission
-from worker_agent.tasks.dispatcher.decisions.admission import admit
-from worker_agent.tasks.dispatcher.decisions.failures import has_attempts_left
-from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
-from worker_agent.tasks.dispatcher.decisions.table import Turn
+from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.owner.admission import admit
 
 T = TypeVar("T")
 

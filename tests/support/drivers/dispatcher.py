@@ -9,6 +9,10 @@ from types import SimpleNamespace
 from typing import Any, NoReturn, Self
 from unittest.mock import Mock
 
+from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.writer import JournalWriter
+
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, TaskAssignment
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
@@ -23,11 +27,8 @@ from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
-from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
-from worker_agent.tasks.dispatcher.rpc import queries
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.journal.writer import JournalWriter
+from worker_agent.tasks.rpc import queries
+from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 
 POOL, PARTITION = "default", "default.0"
 SCHEMA = '{"type": "object", "properties": {"n": {"type": "integer"}}, "additionalProperties": false}'

@@ -24,8 +24,8 @@ from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.instance import RECHECK_S_MAX
 from worker_agent.quotas.ledger import Ledger
-from worker_agent.tasks.dispatcher.decisions.admission import admit
-from worker_agent.tasks.dispatcher.decisions.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.owner.admission import admit
 
 USERS = 50
 LOAD = 1.1

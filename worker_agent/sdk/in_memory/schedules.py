@@ -75,7 +75,6 @@ class VirtualSchedules:
             del self._rows[user][name]
             return
         decide.claim(user, rows, task_id := secrets.token_hex(12), self._clock.now_ms)
-        rows.status.last_run.is_queued = True
         self._start(definition.task, json.loads(definition.arguments), user, task_id, partial(self._on_end, user, name))
 
     def _on_end(self, user: str, name: str, run: asyncio.Task[Any]) -> None:

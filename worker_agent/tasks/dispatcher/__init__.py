@@ -1,1 +1,1 @@
-"""The dispatcher: queues the tasks of one partition and assigns them to instances."""
+"""The dispatcher: orders a shard worker's ready tasks, and finds slots for them. It stores nothing."""

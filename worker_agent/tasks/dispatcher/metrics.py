@@ -1,4 +1,4 @@
-"""Prometheus metrics and latency histograms of the dispatchers on this worker, by pool and class."""
+"""Prometheus metrics and latency histograms of this worker's dispatcher, by pool and class."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from prometheus_client import Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.api.v1.task_pb2 import PoolStats
 from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
-from coordinator.features.tasks.model import CLASSES, FINAL_STATES, state_name
-from worker_agent.tasks.dispatcher.decisions.table import Turn
+from coordinator.features.tasks.model import CLASSES, state_name
+from worker_agent.tasks.dispatcher.queues import Entry
 from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
@@ -34,9 +34,9 @@ _CLASS_METRICS = (
 
 
 class TaskMetrics(Collector):
-    """Exports nothing on a worker that hosts no dispatcher."""
+    """Exports nothing on a worker that owns no tasks."""
 
-    def __init__(self, stats: Callable[[], Iterable[PartitionStats]]) -> None:
+    def __init__(self, stats: Callable[[], Iterable[PoolStats]]) -> None:
         self._stats = stats
         self.observations = Observations()
         """Emptied by the heartbeats."""
@@ -54,33 +54,31 @@ class TaskMetrics(Collector):
         self._latency_child = cache(self._latency.labels)
         self._finished_child = cache(lambda pool, name, state: self._finished.labels(pool, name, state_name(state)))
 
-    def observe(self, pool: str, turn: Turn) -> None:
-        """Record a committed turn."""
-        for metric, entry, value in turn.observations:
-            if milestone := _MILESTONES.get(metric):
-                self._latency_child(pool, CLASSES[entry.priority].name, milestone).observe(value / 1000)
-                self.observations[metric, pool, CLASSES[entry.priority].name, bucket_of(value)] += 1
-            elif metric == SLA:
-                self.observations[metric, pool, CLASSES[entry.priority].name, int(value > 0)] += 1
-        for task in turn.changed.values():
-            if task.state in FINAL_STATES:
-                self._finished_child(pool, CLASSES[task.priority].name, task.state).inc()
+    def observe(self, metric: str, entry: Entry, value: float) -> None:
+        """Record an event of the dispatcher. The value of "finished" is the task's state."""
+        if milestone := _MILESTONES.get(metric):
+            name = CLASSES[entry.priority].name
+            self._latency_child(entry.pool, name, milestone).observe(value / 1000)
+            self.observations[metric, entry.pool, name, bucket_of(value)] += 1
+        elif metric == SLA:
+            self.observations[metric, entry.pool, CLASSES[entry.priority].name, int(value > 0)] += 1
+        elif metric == "finished":
+            self._finished_child(entry.pool, CLASSES[entry.priority].name, value).inc()
 
     def collect(self) -> Iterator[Metric]:
-        if not (partitions := list(self._stats())):
+        if not (pools := list(self._stats())):
             return
         yield from self._latency.collect()
         yield from self._finished.collect()
-        labels = ("pool", "partition")
         for name, attribute, description in _CLASS_METRICS:
             kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            family = kind(PREFIX + name, description, labels=(*labels, "class"))
-            for each in partitions:
+            family = kind(PREFIX + name, description, labels=("pool", "class"))
+            for each in pools:
                 for row in each.classes:
-                    family.add_metric((each.pool, str(each.index), CLASSES[row.priority].name), getattr(row, attribute))
+                    family.add_metric((each.pool, CLASSES[row.priority].name), getattr(row, attribute))
             yield family
-        slots = GaugeMetricFamily(PREFIX + "task_slots", "Slots on routable instances.", labels=labels)
-        for each in partitions:
-            values = each.pool, str(each.index)
+        slots = GaugeMetricFamily(PREFIX + "task_slots", "Slots on routable instances.", labels=("pool",))
+        for each in pools:
+            values = [each.pool]
             slots.add_metric(values, sum(instance.slots for instance in each.instances if not instance.excluded_reason))
         yield slots

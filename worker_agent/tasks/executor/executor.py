@@ -1,8 +1,7 @@
-"""The executor registers a worker's app and runs the attempts that dispatchers assign to it.
+"""The executor registers a worker's app and runs the attempts that owners assign to it.
 
-    dispatcher <--stream.py--> attempt.py <--process.py, channel.py--> handler_main.py --> the app
-                                   |              supervisor.py          (child process)
-                              ../journal/ --> the user's shard
+    owners <--stream.py--> holder.py <--link.py--> attempt.py <--process.py, channel.py--> handler_main.py --> the app
+                            slots.py                             supervisor.py              (child process)
 
 Invariant: the worker never imports or runs application code, so a handler cannot delay replication or heartbeats.
 """
@@ -13,8 +12,8 @@ import asyncio
 import contextlib
 import logging
 import os
+import random
 from collections.abc import Callable
-from functools import partial
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
@@ -25,30 +24,31 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
-from coordinator.common.tls.terms import allows_pool
-from coordinator.features.tasks import model
+from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.tasks.executor.attempt import Services, Stream
+from worker_agent.tasks.executor.attempt import Attempt, Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import CheckDependencies, Ping
-from worker_agent.tasks.executor.full_users import FullUsers
+from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp
-from worker_agent.tasks.executor.stream import DispatcherStream
+from worker_agent.tasks.executor.stream import Streams
 from worker_agent.tasks.executor.supervisor import STARTING, WEBHOOKS, Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
-from worker_agent.tasks.journal.store import Journals
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 CACHE_MEMORY_FACTOR = 4
 RESTORE_RETRY_S = 5.0
 ACK_TIMEOUT_S = 1.0
-"""How long shutdown waits for the dispatchers to take back interrupted tasks."""
+"""How long shutdown waits for the owners to take back interrupted tasks."""
+STATUS_S = 2.5
+STATUS_STEP_PERCENT = 5
+"""Resource use is reported in these steps, so that an idle instance sends nothing."""
 WARM_UP_DELAY_S = 1.0
 """Keeps the next spare process from competing with the first call after a reload."""
 
@@ -85,17 +85,23 @@ class Executor:
         self.cache = CacheVersions(cluster)
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
+        self._holder = Holder(clock, random.Random(), self._lease_s, config.session.suspect_s, self._start_attempt)
+        self._hello = dispatch_pb2.InstanceHello(instance_id=settings.id)
+        self._streams = Streams(self._holder, self._hello, cluster.task_router.calls, clock, self._lease_s)
+        self._attempts: dict[asyncio.Task[None], Attempt] = {}
+        self._offered: dict[str, list[str]] = {}
+        """The task names of each pool. A pool that a reload has dropped has none."""
         self._services = Services(
+            self._holder,
+            clock,
             self._supervisor,
-            Journals(cluster.internal.send_state, clock),
             cluster.task_router,
             self.cache,
             config.tasks,
             self._quotas,
-            self._pause_pool,
-            FullUsers(),
             self.sandboxes,
             self.recorded,
+            set(),
             self._terminal,
         )
         self._registration = catalog_pb2.RegisterAppRequest()
@@ -107,8 +113,6 @@ class Executor:
         self._instance = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
         self._weight = settings.weight
-        self._grpc_address = ""
-        self._streams: list[DispatcherStream] = []
         self._background: list[asyncio.Task[None]] = []
         self._health = ("healthy", "")
         self._was_checked = asyncio.Event()
@@ -141,11 +145,6 @@ class Executor:
         if unknown := set(self._settings.pools) - pools.keys():
             raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(pools)}"])
         pools = {name: pools[name] for name in self._settings.pools or pools}
-        for name, (slots, _) in pools.items():
-            if slots < (partitions := self._pool_settings(name).partitions):
-                raise ConfigError(
-                    [f"pool {name} has {partitions} partitions but slots={slots}; each partition needs a slot"]
-                )
         registration.instance.CopyFrom(self._registration.instance)
         registration.instance.slots.clear()
         registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
@@ -197,10 +196,10 @@ class Executor:
                 async with self._registering:
                     await self._cluster.internal.register_app(offered)
                     self._registered = offered
-                    # This worker's dispatchers check arguments against its catalog. The lock is held until the
+                    # This worker's owners check arguments against its catalog. The lock is held until the
                     # switch, because the new catalog wakes `_follow_catalog`, which would register the old code.
                     catalog = await self._catalog.get(lambda _: False)
-                if not all(pool in catalog.partitions for pool in registration.instance.slots):
+                if not all(pool in catalog.pools for pool in registration.instance.slots):
                     raise CoordinatorError("cannot fetch the catalog from the masters")
         except BaseException:
             process.retire()
@@ -229,13 +228,15 @@ class Executor:
         return process
 
     def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
-        """Register the app and attach to its dispatchers, in the background."""
-        instance, self._grpc_address = self._registration.instance, grpc_address
+        """Register the app and attach to the shard workers, in the background."""
+        instance = self._registration.instance
+        self._hello.incarnation, self._hello.address = incarnation, grpc_address
         instance.id, instance.incarnation, instance.app = self._settings.id, incarnation, self._settings.app
         instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
         self._background = [
             asyncio.create_task(self._follow_catalog()),
             asyncio.create_task(self._follow_limits()),
+            asyncio.create_task(self._follow_metrics()),
             asyncio.create_task(self._quotas.keep_renewing()),
         ]
         if self._terminal:
@@ -249,13 +250,14 @@ class Executor:
         """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
         self._is_stopping = True
         until_s = self._clock.monotonic() + self._settings.stop_grace_s
-        # An instance that looks idle may have assignments on their way, and would abandon them.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(self._settings.stop_grace_s, ACK_TIMEOUT_S)):
-                await asyncio.gather(*(stream.confirm_status() for stream in self._streams))
+        self._send_status()
+        # Assignments may be on their way, and their owners must hear that they were declined.
+        for _ in range(2):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._streams.flush(), ACK_TIMEOUT_S)
         await self._wait_idle(until_s - self._clock.monotonic())
-        for stream in self._streams:
-            stream.stop_attempts(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
+        for attempt in self._attempts.values():
+            attempt.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
         await self._wait_idle(CANCEL_GRACE_S + ACK_TIMEOUT_S)
 
     async def close(self) -> None:
@@ -263,13 +265,16 @@ class Executor:
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
-        await asyncio.gather(*(stream.close() for stream in self._streams))
+        await self._streams.close()
+        for task in self._attempts:
+            task.cancel()
+        await asyncio.gather(*self._attempts, return_exceptions=True)
         await self._supervisor.close()
 
     @property
     def running(self) -> int:
         """The number of attempts whose results are not durable yet."""
-        return sum(len(stream.held) for stream in self._streams)
+        return len(self._holder.held)
 
     @property
     def is_draining(self) -> bool:
@@ -284,14 +289,11 @@ class Executor:
     @property
     def problem(self) -> str:
         """Why some of the app's tasks cannot run here; empty if all can."""
-        # A dispatcher's failover detaches every instance briefly. That is not a fault of this one.
-        cutoff_s = self._clock.monotonic() - self._lease_s
-        detached = (
-            stream.problem
-            for stream in self._streams
-            if stream.detached_since_s is not None and stream.detached_since_s < cutoff_s
+        since_s = self._streams.detached_since_s
+        is_detached = (
+            self._has_attached.is_set() and since_s is not None and since_s <= self._clock.monotonic() - self._lease_s
         )
-        return self._supervisor.problem or self._registration_problem or next(detached, "")
+        return self._supervisor.problem or self._registration_problem or (self._streams.problem if is_detached else "")
 
     async def ping(self) -> None:
         """Make a round trip through each handler process. Raises CoordinatorError if they cannot start."""
@@ -328,12 +330,13 @@ class Executor:
     async def _wait_idle(self, timeout_s: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while busy := next((stream for stream in self._streams if stream.held), None):
-                    await busy.idle.wait()
+                while self._attempts:
+                    await asyncio.wait(self._attempts)
 
     async def _follow_catalog(self) -> None:
         await self._register()
         self._attach()
+        self._streams.start()
         self._has_attached.set()
         while True:
             catalog = self._catalog.current
@@ -403,67 +406,47 @@ class Executor:
         _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
 
     def _attach(self) -> None:
-        instance, catalog, tasks = self._registration.instance, self._catalog.current, self._registration.tasks
-        for pool, slots in instance.slots.items():
-            self._attach_to(pool, pool, slots, [task for task in tasks if self._may_run(task, pool)])
-        # A moved task leaves its unfinished runs in the old pool. If the app has dropped that, lend it a slot.
-        dropped: dict[str, list[catalog_pb2.TaskDefinition]] = {}
-        pools = {task.pool for task in tasks}
-        for task in tasks:
-            for pool in model.former_pools(catalog, task.name) if task.pool in instance.slots else ():
-                if pool not in pools and allows_pool(self._terms, pool) and self._may_run(task, pool):
-                    dropped.setdefault(pool, []).append(task)
-        for pool, moved in dropped.items():
-            self._attach_to(pool, moved[0].pool, 1, moved)
-        for stream in self._streams:
-            if model.split_partition(stream.partition)[0] not in (*instance.slots, *dropped):  # After a reload.
-                stream.offer([], partial(self._status, stream.pool, 0))
+        """Offer each pool all of the app's tasks, so that it can run those that a newer version has moved there."""
+        self._offered = {pool: [] for pool in self._offered}
+        for pool in self._registration.instance.slots:
+            self._offered[pool] = [task.name for task in self._registration.tasks if self._may_run(task, pool)]
+        self._send_status()
 
     def _may_run(self, task: catalog_pb2.TaskDefinition, pool: str) -> bool:
         is_trusted = self._terms is None or self._terms.holds_shards or self._pool_settings(pool).cross_user_instances
         return task.pool == pool or not task.cross_user or is_trusted
 
-    def _attach_to(self, pool: str, process_pool: str, slots: int, tasks: list[catalog_pb2.TaskDefinition]) -> None:
-        instance, count = self._registration.instance, self._catalog.current.partitions[pool]
-        for index, partition in enumerate(model.pool_partitions(pool, count)):
-            hello = dispatch_pb2.ExecutorHello(
-                partition=partition,
-                instance_id=instance.id,
-                incarnation=instance.incarnation,
-                address=self._grpc_address,
-                task_names=[task.name for task in tasks],
-            )
-            status = partial(self._status, process_pool, max(1, (slots + index) // count))
-            if stream := next((each for each in self._streams if each.partition == partition), None):
-                stream.offer(list(hello.task_names), status)
-            else:
-                stream = DispatcherStream(hello, status, self._services, self._clock, self._lease_s)
-                self._streams.append(stream)
-            stream.pool = process_pool
-
-    def _status(self, pool: str, slots: int) -> dispatch_pb2.InstanceStatus:
-        metrics = self._metrics()
-        return dispatch_pb2.InstanceStatus(
-            slots=slots if self._supervisor.is_ready(pool) else 0,
-            is_draining=self.is_draining,
-            health=self._health[0],
-            health_reason=self._health[1],
-            weight=self._weight,
-            cpu_percent=metrics.cpu_percent,
-            memory_percent=metrics.memory_percent,
-            thinking_ms=self.recorded.thinking_ms,
-            is_dedicated=self._settings.dedicated,
-            app_version=self._app_version,
-        )
+    def _start_attempt(self, held: Held) -> Listener:
+        attempt = Attempt(held, self._services)
+        self._attempts[attempt.task] = attempt
+        attempt.task.add_done_callback(self._attempts.pop)
+        return attempt.link
 
     def _send_status(self) -> None:
-        for stream in self._streams:
-            stream.send_status()
+        metrics, step = self._metrics(), STATUS_STEP_PERCENT
+        for pool, names in self._offered.items():
+            status = dispatch_pb2.InstanceStatus(
+                slots=self._registration.instance.slots[pool] if names and self._supervisor.is_ready(pool) else 0,
+                is_draining=self.is_draining,
+                health=self._health[0],
+                health_reason=self._health[1],
+                weight=self._weight,
+                cpu_percent=metrics.cpu_percent // step * step,
+                memory_percent=metrics.memory_percent // step * step,
+                thinking_ms=self.recorded.thinking_ms,
+                is_dedicated=self._settings.dedicated,
+                app_version=self._app_version,
+            )
+            offer = dispatch_pb2.PoolOffer(pool=pool, task_names=names, status=status)
+            self._holder.offer(offer, 0 if self.is_draining else status.slots, self._quotas.spare_slots)
+        for attempt in self._attempts.values() if self.is_draining else ():
+            attempt.leave()
+        self._streams.on_change()
 
-    def _pause_pool(self, source: Stream, delay_s: float) -> None:
-        for stream in self._streams:
-            if stream.pool == source.pool and stream is not source:
-                stream.pause_pool(delay_s)
+    async def _follow_metrics(self) -> None:
+        while True:
+            await next_tick(STATUS_S)
+            self._send_status()
 
     async def _follow_limits(self) -> None:
         while True:

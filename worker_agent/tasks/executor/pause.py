@@ -7,10 +7,9 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptPause, TaskAssignment
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TaskAssignment
 from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.model import Clock
-from coordinator.features.tasks.waits import SIGNALS_MAX
 from worker_agent.sdk.runtime import Signal, Wait, Wakeup
 
 RESIDENT_S = 5.0
@@ -22,7 +21,7 @@ up in memory, and replays take a bounded share of its time instead of growing wi
 CLOCK_CHECK_S = 60.0
 """The cluster's clock can jump."""
 CROWDED, FULL = 200, 2000
-"""Idle attempts on one stream at which only long journals stay, and at which none does."""
+"""Idle attempts on one instance at which only long journals stay, and at which none does."""
 EXTENSION_S_MAX = 900.0
 """Without a bound, an endless download would hold its slot for days."""
 
@@ -88,45 +87,29 @@ class TimeLimit:
 class Pause:
     """Serves the `Wait` requests of one attempt."""
 
-    def __init__(self, assignment: TaskAssignment, clock: Clock, on_change: Callable[[], None]) -> None:
-        """Take the assignment's signals. `on_change` is called when `report` has changed."""
+    def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
+        """`on_change` is called when `is_idle` or `current_wait` has changed."""
         self.condition: WakeCondition | None = None
         """Set once the handler has been told to suspend."""
-        self.consumed: dict[str, None] = {}
-        """The latest signals that were dropped. Every report repeats them, because reports are not acked."""
-        self._assignment = assignment
         self._clock = clock
         self._on_change = on_change
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
         self._changed = asyncio.Event()
-        self._has_progressed = self._must_yield = self._must_leave = self._is_used = False
-        if assignment.signals:
-            self.notify(AttemptNotice(signals=assignment.signals))
-            assignment.ClearField("signals")  # The journal stores the assignment.
+        self._has_progressed = self._must_yield = self._must_leave = False
 
     @property
     def is_idle(self) -> bool:
         """Whether all branches of the handler are blocked."""
         return self._request is not None and self._request.activity != "running"
 
-    def report(self) -> AttemptPause | None:
-        """Return what the dispatcher should know, or None if the handler has never waited."""
-        if not self._is_used:
-            return None
-        return AttemptPause(
-            task_id=self._assignment.task_id,
-            attempt=self._assignment.attempt,
-            wait=_condition(self._request) if self._request else None,
-            is_idle=self.is_idle,
-            consumed=self.consumed,
-            has_progressed=self._has_progressed,
-        )
+    def current_wait(self) -> WakeCondition | None:
+        """Return what the handler waits for, if anything."""
+        return _condition(self._request) if self._request else None
 
     def notify(self, notice: AttemptNotice) -> None:
-        """Take signals, or a request to yield, from the dispatcher."""
+        """Take signals, or a request to yield, from the owner. The handler drops a consumed one again."""
         for each in notice.signals:
-            self.consumed.pop(each.id, None)  # If it was sent again, the handler drops it again.
             self._signals.setdefault(each.id, Signal(each.id, each.name, each.value, each.sent_unix_ms))
         self._must_yield |= notice.must_yield
         self._wake()
@@ -136,22 +119,13 @@ class Pause:
         self._must_leave = True
         self._wake()
 
-    def drop_signals(self, ids: Iterable[str]) -> None:
-        """Forget signals that the journal has consumed."""
-        if dropped := [each for each in ids if self._signals.pop(each, None)]:
-            self.consumed = dict.fromkeys([*self.consumed, *dropped][-2 * SIGNALS_MAX :])
-            self._report()
+    def drop_signals(self, ids: Iterable[str]) -> list[str]:
+        """Forget signals that the journal has consumed, and return those that were still pending."""
+        return [each for each in ids if self._signals.pop(each, None)]
 
     def note_commit(self) -> None:
         """Note that this attempt has made a commit point."""
-        if not self._has_progressed:
-            self._has_progressed = True
-            self._report()
-
-    def is_over(self, request: Wait) -> bool:
-        """Return whether a wait would end at once, by a signal or its time."""
-        wakeup = self._outcome(request, math.inf)
-        return wakeup is not None and not wakeup.must_suspend
+        self._has_progressed = True
 
     async def wait(self, request: Wait, stay_s: float) -> Wakeup:
         """Serve a request, and advise to suspend after `stay_s`."""
@@ -160,7 +134,7 @@ class Pause:
         try:
             if not self._outcome(request, stay_s):
                 self._request = request
-                self._report()
+                self._on_change()
             while not (wakeup := self._outcome(request, leave_at_s - loop.time())):
                 left_s = (request.until_unix_ms or 10**14) / 1000 - self._clock.wall_ms() / 1000
                 with suppress(TimeoutError):
@@ -169,7 +143,7 @@ class Pause:
         finally:
             if self._request is request:
                 self._request = None
-                self._report()
+                self._on_change()
         if wakeup.must_suspend:
             self.condition = _condition(request)
         return wakeup
@@ -188,10 +162,6 @@ class Pause:
         if stay_s <= 0 or is_long_sleep or self._must_leave or (is_committed and self._must_yield):
             return Wakeup(now_ms, [], must_suspend=True)
         return None
-
-    def _report(self) -> None:
-        self._is_used = True
-        self._on_change()
 
     def _wake(self) -> None:
         self._changed.set()

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
 
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.state_pb2 import Item, LogPage, LogRange, Mutation, ReadRequest, ScanRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from worker_agent.sdk.runtime import Changes, ReadLog
 from worker_agent.state.writes import SCAN_ITEMS_MAX
-from worker_agent.tasks.journal.store import Send
+
+Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 
 
-async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Item]) -> str | None:
+async def read_log(send: Send, request: ReadLog, reads: dict[str, Item]) -> str | None:
     """Answer a `ReadLog`. The first read of a log fixes its end in `reads`, so that later ones agree with it."""
     name = f"{SYSTEM_PREFIX}log/{request.key}"
     wanted = LogRange(start=request.start, last=request.last, limit=request.limit)
@@ -24,7 +26,7 @@ async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Ite
         wanted.end = seen.end
     elif request.key in reads and reads[request.key].version:
         return None
-    response = await send(ReadRequest(user=user, keys=[request.key], log=wanted))
+    response = await send(ReadRequest(keys=[request.key], log=wanted))
     if response.items and name not in reads:
         reads.setdefault(request.key, response.items[0])
         return None
@@ -34,21 +36,19 @@ async def read_log(send: Send, user: str, request: ReadLog, reads: dict[str, Ite
     if page.id != seen.id:  # It was deleted since, which is like a trim of everything.
         page = LogPage(start=seen.end)
     elif page.end != seen.end and not wanted.HasField("end"):  # A concurrent read was the first.
-        return await read_log(send, user, request, reads)
+        return await read_log(send, request, reads)
     texts = [value.decode(errors="surrogateescape") for value in page.values]
     return json.dumps([seen.first, seen.end, min(page.start, seen.end), texts])
 
 
-async def read_keys(send: Send, user: str, prefix: str, reads: dict[str, Item]) -> str:
+async def read_keys(send: Send, prefix: str, reads: dict[str, Item]) -> str:
     """Answer a `ReadKeys`, and keep the answer in `reads`."""
     name = f"{SYSTEM_PREFIX}keys/{prefix}"
     if name not in reads:
         keys: list[str] = []
         from_key = prefix
         while True:
-            page = await send(
-                ScanRequest(user=user, prefix=prefix, from_key=from_key, limit=SCAN_ITEMS_MAX, keys_only=True)
-            )
+            page = await send(ScanRequest(prefix=prefix, from_key=from_key, limit=SCAN_ITEMS_MAX, keys_only=True))
             keys += (item.key for item in page.items)
             if not (from_key := page.next_key):
                 break

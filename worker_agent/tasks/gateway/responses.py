@@ -41,7 +41,7 @@ def encode_event(kind: str, data: str, event_id: str = "") -> bytes:
 
 def encode_output(output: TaskOutput) -> bytes:
     """Encode an emitted value as an `output` event, or a retraction as a `retract` event with the ids to discard."""
-    event_id = f"{output.stage}.{output.index}"
+    event_id = f"{output.stage}.{output.index}" + ("" if output.attempt == 1 else f".{output.attempt}")
     if not output.retracted:
         return encode_event("output", output.value, event_id)
     ids = [f"{output.stage}.{index}" for index in output.retracted]

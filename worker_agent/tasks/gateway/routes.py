@@ -29,6 +29,7 @@ from coordinator.common.model.errors import (
     PayloadTooLarge,
     Unauthenticated,
     UnknownTask,
+    Unreachable,
 )
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.http.listener import admit_caller
@@ -44,7 +45,7 @@ from coordinator.features.schedules.client import AsyncSchedulesClient
 from coordinator.features.schedules.model import make_timing
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_on_busy, parse_priority
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.router import TaskRouter, describe_silent
 from coordinator.features.tasks.waits import new_signal, parse_value
 from worker_agent.blobs.service import check_may_name
 from worker_agent.tasks.gateway import blobs, schema
@@ -140,10 +141,15 @@ class TaskRoutes:
                 token.scope.check(query.user)
         states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
         filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state", "since", "until"}))
+        filters.user = query.user or token.scope.user or ""  # One user's tasks need only one shard.
         period = [max(1, round(each.timestamp() * 1000)) if each else 0 for each in (query.since, query.until)]
         check_period(*period)
         filters.since_unix_ms, filters.until_unix_ms = period
         page = await router.list_tasks(filters)
+        if page.silent_shards:
+            raise Unreachable(
+                f"cannot list all tasks: {describe_silent(page.silent_shards)}; try again, or name a user"
+            )
         return json_response(schema.TaskList([schema.Task.from_proto(task) for task in page.tasks], page.is_truncated))
 
     async def _submit(self, request: web.Request) -> web.StreamResponse:
@@ -465,6 +471,6 @@ def _parse_query(request: web.Request, query: type[Query]) -> Query:
 def _parse_event_id(event_id: str) -> task_pb2.TaskOutput | None:
     if not event_id:
         return None
-    if match := re.fullmatch(schema.POSITION, event_id):
-        return task_pb2.TaskOutput(stage=int(match[1]), index=int(match[2]))
+    if match := re.fullmatch(schema.POSITION.strip("^$") + r"(?:\.([0-9]{1,9}))?", event_id):
+        return task_pb2.TaskOutput(stage=int(match[1]), index=int(match[2]), attempt=int(match[3] or 1))
     raise InvalidRequest(f"invalid Last-Event-ID {event_id[:100]!r}; use the id of the last event received")

@@ -24,9 +24,7 @@ POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
 PLACEHOLDER = secrets.token_hex(16)
 """Surrounds the reference of a large value in an encoded body. No caller ever sees it, so no value can contain it."""
 
-State = Literal[
-    "waiting", "running", "taken", "forwarding", "forwarded", "sealing", "succeeded", "failed", "cancelled", "expired"
-]
+State = Literal["waiting", "running", "taken", "forwarded", "succeeded", "failed", "cancelled", "expired"]
 
 
 def _refuse_number(text: str) -> str:

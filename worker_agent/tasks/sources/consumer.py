@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from copy import copy
 from dataclasses import dataclass
 
-from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -27,7 +26,6 @@ from coordinator.common.model.errors import (
     UnknownTask,
 )
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import SourceSettings
 from worker_agent.tasks.sources.broker import Delivery
@@ -62,7 +60,7 @@ class Consumer:
                 settled.append((delivery, parsed))
             else:
                 valid.append((delivery, parsed))
-        chained = _chain([pending for _, pending in valid], await self._router.catalog.get())
+        chained = _chain([pending for _, pending in valid])
         outcomes = await self._router.submit_many(list(chained.values()))
         self.delay, refused = "", []
         for (index, submission), outcome in zip(chained.items(), outcomes, strict=True):
@@ -92,27 +90,20 @@ class Consumer:
         return parsed
 
 
-def _chain(window: Sequence[_Pending], catalog: Catalog) -> dict[int, TaskSubmission]:
+def _chain(window: Sequence[_Pending]) -> dict[int, TaskSubmission]:
     """Return the submissions to send, by position. Leave out those that would only be refused as out of order."""
     chained: dict[int, TaskSubmission] = {}
     last: dict[str, TaskSubmission] = {}
     ended: set[str] = set()
     for index, pending in enumerate(window):
-        user, name = pending.submission.user, pending.submission.name
-        previous = last.get(user)
-        if previous and _pool(previous.name, catalog) != _pool(name, catalog):  # A batch goes to one pool.
-            ended.add(user)
+        user = pending.submission.user
+        previous = last.get(user) if user else None  # Tasks without a user have no order.
         if user not in ended:
             submission = last[user] = chained[index] = copy(pending.submission)
             submission.nonce, submission.after_nonce = secrets.token_hex(8), previous.nonce if previous else ""
         if pending.delay:
             ended.add(user)
     return chained
-
-
-def _pool(name: str, catalog: Catalog) -> str:
-    is_known = name in catalog.tasks or name in catalog.pipelines
-    return model.find_definition(catalog, name).pool if is_known else ""
 
 
 def _is_final(error: CoordinatorError) -> bool:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Sequence
 from importlib import import_module
 
+from coordinator.common.model import key_hash
 from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.background import BackgroundTasks
@@ -52,7 +53,7 @@ class Sources:
             while self._sources:
                 for source in self._sources:
                     try:
-                        locate_primary(self._shards, source_key(source.name))
+                        locate_primary(self._shards, key_hash(source_key(source.name)))
                     except NotPrimary:
                         if task := running.pop(source.name, None):
                             task.cancel()
@@ -101,7 +102,7 @@ class Sources:
 
     async def _confirm_owner(self, source: SourceSettings) -> None:
         """A worker that is cut off from the cluster must let go, because RabbitMQ admits one consumer at a time."""
-        shard = locate_primary(self._shards, source_key(source.name))
+        shard = locate_primary(self._shards, key_hash(source_key(source.name)))
         if not shard.may_read():
             try:
                 await asyncio.wait_for(shard.barrier(), TIMEOUT_S)

@@ -1,17 +1,15 @@
-"""Grants: a dispatcher's signed statement that an instance holds a task. No I/O.
+"""Grants: an owner's signed statement that an instance holds a task. No I/O.
 
-A stateless instance has no authority of its own. It shows the grant of an attempt to reach that task's user. The
-dispatcher sends one with each assignment, and a new one every lease while the attempt runs. The signed form is a
+A stateless instance has no authority of its own. It shows the grant of an attempt to reach that user's blobs and quotas.
+The owner sends one with each assignment, and a new one every lease while the attempt runs. The signed form is a
 serialized `Grant` followed by its HMAC-SHA256.
 """
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 from collections.abc import Callable
 
-from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.keys_pb2 import ClusterKeys, Grant
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model import Clock
@@ -27,28 +25,6 @@ def grant_ttl_ms(lease_s: float) -> int:
     return round(1000 * (2 * lease_s + MARGIN_S))
 
 
-def pool_of_grant(grant: Grant) -> str:
-    """Return the pool of the task that the instance holds."""
-    return grant.task_id.rsplit(".", 2)[0]
-
-
-def submission_digest(task: Task | TaskAssignment) -> bytes:
-    """Hash the fields that decide what runs, and with whose authority, if a task is submitted again."""
-    fields = TaskAssignment(
-        name=task.name,
-        user=task.user,
-        arguments=task.arguments,
-        priority=task.priority,
-        priority_max=task.priority_max,
-        caller_id=task.caller_id,
-        parent_id=task.parent_id,
-        attempts_max=task.attempts_max,
-        schedule=task.schedule,
-        pipeline=task.pipeline if task.HasField("pipeline") else None,
-    )
-    return hashlib.sha256(fields.SerializeToString()).digest()
-
-
 class Grants:
     """Issues and verifies grants on a shard worker. Both raise the error of `keys` while it has none.
 
@@ -61,26 +37,26 @@ class Grants:
         self._clock = clock
         self._ttl_ms = grant_ttl_ms(lease_s)
 
-    def issue(self, task_id: str, task: Task | TaskAssignment, instance_id: str) -> bytes:
+    def issue(self, task: Task, generation: int, instance_id: str) -> bytes:
         """Return a signed grant for the instance that runs a task."""
         now_ms = self._clock.wall_ms()
         content = Grant(
             user=task.user,
-            task_id=task_id,
+            task_id=task.id,
             task_name=task.name,
+            pool=task.pool,
             priority_max=task.priority_max,
-            generation=task.generation,
+            generation=generation,
             instance_id=instance_id,
             expires_unix_ms=now_ms + self._ttl_ms,
-            submission_digest=submission_digest(task),
         ).SerializeToString()
         return content + hmac.digest(self._secret(now_ms), content, "sha256")
 
-    def user_key(self, task: TaskAssignment) -> bytes:
+    def user_key(self, user: str, generation: int) -> bytes:
         """Return the key of the user's private cache entries. It changes with an erasure and with the grant key."""
         # No serialized Grant starts with a zero byte, so this is never the signature of one.
-        content = f"\0cache/{task.generation}/{task.user}".encode()
-        return hmac.digest(self._secret(self._clock.wall_ms()), content, "sha256") if task.user else b""
+        content = f"\0cache/{generation}/{user}".encode()
+        return hmac.digest(self._secret(self._clock.wall_ms()), content, "sha256") if user else b""
 
     def _secret(self, now_ms: int) -> bytes:
         keys = self.keys().grant_keys

@@ -160,10 +160,10 @@ _BUILT_IN = (
     ),
     _rule(
         "dispatcher_unavailable",
-        "partitions_silent > 0",
+        "dispatchers_silent > 0",
         "pool",
         1,
-        "A dispatcher is not running. See `clusterctl pools list`.",
+        "A shard worker does not dispatch the tasks of its shards. See `clusterctl pools list`.",
         pages=True,
         inhibited_by=["shards_unavailable"],
     ),

@@ -18,7 +18,6 @@ from coordinator.features.monitoring.histograms import store
 from coordinator.features.monitoring.histograms.slices import SLICE_MS, Key, encode
 from coordinator.features.monitoring.history import DAY_MS, History
 from coordinator.features.tasks import catalog
-from coordinator.features.tasks.model import pool_partitions
 
 TARGET_PERCENT = 99.99
 PERIOD_MS = 30 * DAY_MS
@@ -70,19 +69,15 @@ class OutageDetector:
         """When each primary and dispatcher last reported, or was first expected to."""
 
     def on_heartbeat(self, node_id: str, heartbeat: Heartbeat, now_s: float) -> None:
-        """Note that a worker and its dispatchers are alive."""
+        """Note that a worker and its dispatcher are alive."""
         self._heard_at_s["node", node_id] = now_s
-        for each in heartbeat.partition_samples:
-            self._heard_at_s["partition", each.partition] = now_s
+        if heartbeat.dispatcher.shards:
+            self._heard_at_s["dispatcher", node_id] = now_s
 
     def outage_s(self, state: State, pools: Mapping[str, Mapping[str, float]], now_s: float) -> float | None:
         """Return how far back to mark an outage that lasts until now, or None if there is none."""
         expected = [("node", name) for name in summarize_shards(state).primaries if name]
-        for pool in catalog.POOLS.of(state).values():
-            values = pools.get(pool.name, {})
-            # Without instances, a dispatcher that has moved may not start for a while unless it gets a request.
-            if values.get("total_instances") != 0:
-                expected += [("partition", name) for name in pool_partitions(pool.name, pool.partitions)]
+        expected += [("dispatcher", name) for _, name in expected if catalog.POOLS.of(state)]
         self._heard_at_s = {each: self._heard_at_s.get(each, now_s) for each in expected}
         if (silence_s := now_s - min(self._heard_at_s.values(), default=now_s)) > self._silence_s_max:
             return min(silence_s, 2 * self._silence_s_max)  # Earlier checks have marked the rest.

@@ -12,7 +12,7 @@ dispatcher has a queue: a task waits instead of spending its attempts on an inst
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
@@ -44,6 +44,7 @@ EJECTION_FAILURES = 5
 EJECTION_S = 30.0
 """Multiplied by the number of ejections since the instance's last success."""
 EJECTION_S_MAX = 300.0
+REPORT_LAG_S = 5.0
 FAILING_USERS_MAX = 1_000
 WARMTH_MIN = 0.1
 
@@ -54,6 +55,9 @@ class _Instance(Candidate):
     """Sequence number of its latest result; 0 for none."""
     failures: int = 0
     """Consecutive failed attempts."""
+    other_failures: float = 0
+    """The same for the other dispatchers."""
+    readmitted_s: float = -math.inf
     ejections: int = 0
     ejected_until_s: float | None = None
     warming_since_s: float = -math.inf
@@ -103,6 +107,19 @@ class PoolBalancer:
             self._record_failure(instance, now_s)
         instance.response_ms += (1 if self._is_stale(instance) else SMOOTHING) * (duration_ms - instance.response_ms)
         instance.last_result = self._results = self._results + 1
+
+    def failures(self) -> dict[str, int]:
+        """Return each failing instance's consecutive failures, for the other dispatchers."""
+        return {name: each.failures for name, each in self._instances.items() if each.failures}
+
+    def set_other_failures(self, failures: Callable[[str], float], now_s: float) -> None:
+        """Take the sums of the other dispatchers' `failures` by instance."""
+        self._refresh(now_s)
+        for instance in self._instances.values():
+            # The others readmit an instance a little later, and report its old failures until then.
+            is_current = now_s >= instance.readmitted_s + REPORT_LAG_S
+            instance.other_failures = failures(instance.id) if is_current else 0
+            self._eject_if_due(instance, now_s)
 
     def pick(self, algorithm: str, free: Mapping[str, int], request: Request, now_s: float) -> str | None:
         """Choose an instance, or return None if none in `free` is routable.
@@ -173,14 +190,14 @@ class PoolBalancer:
 
     def _record_failure(self, instance: _Instance, now_s: float) -> None:
         self._refresh(now_s)
-        if instance.ejected_until_s is not None:
-            return
-        instance.failures += 1
-        if instance.failures < EJECTION_FAILURES:
+        instance.failures += instance.ejected_until_s is None
+        self._eject_if_due(instance, now_s)
+
+    def _eject_if_due(self, instance: _Instance, now_s: float) -> None:
+        if instance.ejected_until_s is not None or instance.failures + instance.other_failures < EJECTION_FAILURES:
             return
         group = self._group(instance.status.is_dedicated)
         if sum(each.ejected_until_s is not None for each in group) < self._ejected_max(group):
-            instance.failures = 0
             instance.ejections += 1
             instance.ejected_until_s = now_s + min(EJECTION_S * instance.ejections, EJECTION_S_MAX)
             self._refresh_at_s = -math.inf
@@ -224,7 +241,8 @@ class PoolBalancer:
                 if not instance.excluded_reason:
                     instance.excluded_reason = f"ejected after {EJECTION_FAILURES} consecutive failed attempts"
             else:
-                instance.ejected_until_s = None
+                instance.ejected_until_s, instance.readmitted_s = None, now_s
+                instance.failures = instance.other_failures = 0
                 self._start_warming(instance, min(until_s, now_s))
 
 

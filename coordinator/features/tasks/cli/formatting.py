@@ -13,7 +13,7 @@ from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
-from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary
 
@@ -85,8 +85,6 @@ def task_text(task: records.Task, overview: Overview) -> str:
 
 
 def _state_text(task: records.Task) -> str:
-    if task.state == "sealing":
-        return f"sealing, then {task.closing_state}"
     is_stopping = task.cancel_requested and not task.finished_unix_ms
     return task.state + (", cancellation requested" if is_stopping else "")
 
@@ -274,7 +272,7 @@ def pool_text(pool: PoolSummary) -> str:
 def _expiry(task: records.Task) -> str:
     if task.has_deadline:
         return local_time(task.expires_unix_ms)
-    if task.has_waited:
+    if task.expires_unix_ms >= NEVER_MS:
         return ""
     return local_time(task.expires_unix_ms) + (", or later if it is delayed again" if task.attempts else "")
 

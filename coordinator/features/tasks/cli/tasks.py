@@ -255,10 +255,6 @@ def cancel(session: Session, task_id: str) -> int:
         text, exit_status = "is cancelled", 0
     elif task.state in map(state_name, FINAL_STATES):
         text, exit_status = f"has already {task.state}", EXIT_FAILED
-    elif task.state == "sealing" and task.closing_state == "cancelled":
-        text, exit_status = "is being cancelled, unless it has already succeeded", 0
-    elif task.state == "sealing":
-        text, exit_status = f"is already ending as {task.closing_state}", EXIT_FAILED
     elif task.state == "taken":
         text, exit_status = f"is part of task {task.taker_id} and ends with it; cancel that task to stop both", 0
     else:

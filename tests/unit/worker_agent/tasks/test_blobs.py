@@ -7,6 +7,9 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from worker_agent.tasks.journal.layout import Address
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.taken import settle, taken_rows
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.journal_pb2 import JournalHead
@@ -28,9 +31,6 @@ from worker_agent.sdk.replay.order import GRACE_S, CompletionOrder
 from worker_agent.sdk.testing import AppTester
 from worker_agent.state.limits import journal_bytes, state_size
 from worker_agent.storage.interface import UserSize
-from worker_agent.tasks.journal.layout import Address
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.journal.taken import settle, taken_rows
 
 DATA = noise(2 * PART_BYTES + 1)
 SETTINGS = BlobSettings(user_bytes_max=4 * PART_BYTES)

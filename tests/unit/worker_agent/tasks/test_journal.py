@@ -10,6 +10,12 @@ from typing import Any
 from unittest import mock
 
 import pytest
+from worker_agent.tasks.journal import collector, lines
+from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_TASKS, Collector, State, fair_share
+from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key
+from worker_agent.tasks.journal.output import OutputReader
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.journal.writer import Fenced, JournalWriter
 
 from coordinator.api.v1 import state_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
@@ -30,14 +36,8 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.state import bulk, writes
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
-from worker_agent.tasks.dispatcher.rpc import deliveries
-from worker_agent.tasks.journal import collector, lines
-from worker_agent.tasks.journal.collector import LEASES_KEPT, NO_RECORD, SAMPLE_TASKS, Collector, State, fair_share
-from worker_agent.tasks.journal.layout import HEAD, OUTPUTS, Address, row_key
-from worker_agent.tasks.journal.output import OutputReader
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.journal.writer import Fenced, JournalWriter
+from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.rpc import deliveries
 
 SETTINGS = TaskSettings(history_bytes_max=100_000)
 YOUNG_S = LEASES_KEPT * SETTINGS.lease_s

@@ -8,7 +8,7 @@ from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalRequest, ReadJo
 from coordinator.common.tls.certificates import Role
 from worker_agent.sdk.replay.inputs import INPUT_BYTES_MAX, InputRecorder, decode_inputs
 from worker_agent.sdk.runtime import Changes, Commit, ReadState
-from worker_agent.tasks.dispatcher.rpc import service
+from worker_agent.tasks.rpc import service
 
 
 def test_the_record_is_a_bounded_prefix_of_the_reads_since_the_last_commit() -> None:

@@ -12,6 +12,13 @@ from typing import Any, cast
 from unittest import mock
 
 import pytest
+from worker_agent.tasks.blob_holders import released_holders
+from worker_agent.tasks.journal.collector import NO_RECORD
+from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.timers.host import Timers
+from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
+from worker_agent.tasks.timers.outbox import forward
+from worker_agent.tasks.timers.scheduler import claim_replay, write_rows
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
@@ -38,17 +45,10 @@ from tests.sim.journal.network import Network, Process
 from tests.support.drivers.dispatcher import CATALOG, PARTITION
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
-from worker_agent.tasks.blob_holders import released_holders
-from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
-from worker_agent.tasks.dispatcher.decisions.admission import admit
-from worker_agent.tasks.dispatcher.rpc.callers import Caller
-from worker_agent.tasks.journal.collector import NO_RECORD
-from worker_agent.tasks.journal.store import Journals
+from worker_agent.tasks.owner.admission import admit
+from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
+from worker_agent.tasks.rpc.callers import Caller
 from worker_agent.tasks.state_access import check_access
-from worker_agent.tasks.timers.host import Timers
-from worker_agent.tasks.timers.layout import DEFINITION, turn_mutations
-from worker_agent.tasks.timers.outbox import forward
-from worker_agent.tasks.timers.scheduler import claim_replay, write_rows
 from worker_agent.users.rows import erase_step
 
 TASK_ID = f"{PARTITION}.{24 * '0'}"

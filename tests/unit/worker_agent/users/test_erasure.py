@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from worker_agent.tasks.dispatcher.records import FINISHED_INDEX
 
 from coordinator.api.v1.blob_pb2 import BlobChunk
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
@@ -16,7 +17,6 @@ from tests.support.drivers.dispatcher import CATALOG, LocalPool, submission
 from tests.support.fakes.grants import make_grants
 from tests.support.waiting import WAIT_S
 from worker_agent.state.limits import state_size
-from worker_agent.tasks.dispatcher.records import FINISHED_INDEX
 from worker_agent.tasks.state_access import check_access
 from worker_agent.users.rows import STEP_ROWS, erase_step
 

@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 from google.protobuf.message import Message
+from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, Address, done_key, token_prefix
+from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX, STATUS
 
 from coordinator.api.v1.access_types_pb2 import Revocation
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P4
@@ -20,9 +22,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.keys.machine import current_keys
 from tests.support.drivers.machine import MachineDriver
 from tests.support.fakes.grants import make_grants
-from worker_agent.tasks.journal.layout import HEAD, OPEN, ROWS, Address, done_key, token_prefix
 from worker_agent.tasks.state_access import check_access
-from worker_agent.tasks.timers.layout import DEFINITION, OUTBOX, STATUS
 
 
 def test_a_grant_expires_and_cannot_be_altered() -> None:

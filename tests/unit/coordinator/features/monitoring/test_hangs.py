@@ -23,7 +23,7 @@ from worker_agent.sdk.llm.endpoint import Call, _stream
 from worker_agent.sdk.llm.errors import ModelError
 from worker_agent.sdk.llm.formats import describe
 from worker_agent.sdk.llm.reading import Reading
-from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 

@@ -20,7 +20,7 @@ from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import PARTITION, POOL
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
-from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import LoadMeter
 
 T = TypeVar("T")
 A, B, WORK = Subject("pool", "a"), Subject("pool", "b"), Subject("pool", POOL)

@@ -19,7 +19,7 @@ from coordinator.features.monitoring.alerts.rules import BUILT_IN
 from coordinator.features.monitoring.masters import MasterReports
 from tests.support.drivers.dispatcher import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
-from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import LoadMeter
 
 REFUSED = "Throttled: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
 

@@ -16,8 +16,8 @@ from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, Submi
 from coordinator.common.model import errors
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.tasks.dispatcher.arguments import checker
-from worker_agent.tasks.dispatcher.arguments.checker import ArgumentChecker
+from worker_agent.tasks.rpc.arguments import checker
+from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 
 SCHEMA = {"properties": {"n": {"type": "integer"}, "tags": {"uniqueItems": True}}, "additionalProperties": False}
 CATALOG = Catalog(tasks={"job": TaskDefinition(name="job", pool="default", arguments_schema=json.dumps(SCHEMA))})

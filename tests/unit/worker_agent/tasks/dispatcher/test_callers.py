@@ -9,8 +9,8 @@ from coordinator.features.tasks.model import new_task_id
 from tests.support.apps.users import app
 from tests.support.drivers.dispatcher import LocalPool, hello, submission
 from worker_agent.sdk.testing import AppTester
-from worker_agent.tasks.dispatcher.rpc import queries
-from worker_agent.tasks.dispatcher.rpc.callers import Caller
+from worker_agent.tasks.rpc import queries
+from worker_agent.tasks.rpc.callers import Caller
 
 
 def test_a_task_id_depends_on_the_secret_and_the_parent() -> None:

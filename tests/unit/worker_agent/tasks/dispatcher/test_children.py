@@ -8,6 +8,7 @@ from copy import copy
 from unittest import mock
 
 import pytest
+from worker_agent.tasks.journal.writer import AlreadyEnded
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskSubmission
@@ -15,8 +16,7 @@ from coordinator.common.model.errors import Unreachable
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from coordinator.features.tasks.summary import summarize_pools
 from tests.support.drivers.dispatcher import CATALOG, POOL, LocalPool, submission
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, SEALING, WAITING
-from worker_agent.tasks.journal.writer import AlreadyEnded
+from worker_agent.tasks.owner.lifecycle import CANCELLED, SEALING, WAITING
 
 
 async def record(pool: LocalPool, parent: TaskAssignment, *children: Child) -> list[TaskSubmission]:

@@ -12,8 +12,8 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, TASK_STATE_RUNNING, 
 from coordinator.common.model.errors import WouldMissDeadline
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, hello, result_frame, submission
-from worker_agent.tasks.dispatcher.decisions.admission import admit
-from worker_agent.tasks.dispatcher.decisions.deadlines import MEMORY_S
+from worker_agent.tasks.dispatcher.deadlines import MEMORY_S
+from worker_agent.tasks.owner.admission import admit
 
 SLOTS, RUN_S, DEADLINE_S, TICK_S = 4, 0.4, 2.0, 0.02
 CAPACITY_PER_S = SLOTS / RUN_S

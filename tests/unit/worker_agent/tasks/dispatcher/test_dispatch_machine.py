@@ -15,7 +15,7 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.tasks.model import CLASSES, parse_priority
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import hello, result_frame
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 
 
 @pytest.fixture

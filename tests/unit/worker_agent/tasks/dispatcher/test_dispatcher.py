@@ -8,6 +8,8 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from worker_agent.tasks.dispatcher.driver import CHECKED_LINEAGE
+from worker_agent.tasks.journal.layout import HEAD
 
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRef, ExecutorFrame
@@ -20,10 +22,8 @@ from coordinator.features.tasks.model import partition_key
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
-from worker_agent.tasks.dispatcher.driver import CHECKED_LINEAGE
-from worker_agent.tasks.dispatcher.rpc import queries
-from worker_agent.tasks.journal.layout import HEAD
+from worker_agent.tasks.owner.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
+from worker_agent.tasks.rpc import queries
 
 
 @pytest.fixture

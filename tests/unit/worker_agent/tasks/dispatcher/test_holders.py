@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
+from worker_agent.tasks.dispatcher.driver import Attachment
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, ExecutorHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
@@ -13,8 +14,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, TASK_STATE_SUCCEEDED
 from coordinator.common.model.clock import ManualClock
 from tests.support.drivers.dispatcher import LocalPool, hello, submission
 from worker_agent.tasks.dispatcher import holders
-from worker_agent.tasks.dispatcher.driver import Attachment
-from worker_agent.tasks.dispatcher.rpc.terms import confine_address
+from worker_agent.tasks.rpc.terms import confine_address
 
 ADDRESS = "10.0.0.7:7201"
 

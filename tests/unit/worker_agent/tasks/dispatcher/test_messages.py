@@ -5,6 +5,9 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from worker_agent.tasks.dispatcher.decisions import messages
+from worker_agent.tasks.journal.layout import Address
+from worker_agent.tasks.journal.taken import taken_rows
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.journal_pb2 import JournalHead
@@ -15,11 +18,8 @@ from coordinator.features.tasks.model import INTERRUPTIONS_MAX, ON_BUSY
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import CATALOG, PARTITION, LocalPool, hello, submission
 from tests.support.fakes.grants import make_grants
-from worker_agent.tasks.dispatcher.decisions import messages
-from worker_agent.tasks.dispatcher.decisions.admission import admit
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, TAKEN, WAITING
-from worker_agent.tasks.journal.layout import Address
-from worker_agent.tasks.journal.taken import taken_rows
+from worker_agent.tasks.owner.admission import admit
+from worker_agent.tasks.owner.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, TAKEN, WAITING
 from worker_agent.tasks.state_access import check_access
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from worker_agent.tasks.dispatcher.driver import Dispatcher
 
 from coordinator.api.v1.catalog_pb2 import Catalog, FormerPools, GetCatalogResponse, TaskDefinition
 from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, SubmitOutcome, Task, TaskSubmission
@@ -24,9 +25,8 @@ from tests.support.drivers.dispatcher import LocalPool
 from tests.support.fakes.grants import make_grants
 from tests.support.waiting import WAIT_S
 from worker_agent.state.embedded import EmbeddedStore
-from worker_agent.tasks.dispatcher.driver import Dispatcher
-from worker_agent.tasks.dispatcher.rpc import intake, queries, service
-from worker_agent.tasks.dispatcher.rpc.callers import Caller
+from worker_agent.tasks.rpc import intake, queries, service
+from worker_agent.tasks.rpc.callers import Caller
 
 POOLS = ("a", "b", "c")
 

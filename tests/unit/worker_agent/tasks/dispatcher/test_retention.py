@@ -6,8 +6,8 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.dispatcher import CATALOG, LocalPool, submission
 from worker_agent.session.cluster_clock import ClusterClock
-from worker_agent.tasks.dispatcher.decisions.lifecycle import EXPIRED, FAILED, SUCCEEDED, WAITING
-from worker_agent.tasks.dispatcher.rpc import queries
+from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED, WAITING
+from worker_agent.tasks.rpc import queries
 
 
 async def run_turns(pool: LocalPool) -> None:

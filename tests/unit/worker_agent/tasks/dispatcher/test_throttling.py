@@ -15,8 +15,8 @@ from tests.support.drivers.dispatch_machine import MachineDriver
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
 from worker_agent import App, BlockingContext, Throttled
 from worker_agent.sdk.testing import AppTester
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED
-from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import LoadMeter
+from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.dispatch_machine import MachineDriver
 from tests.support.drivers.dispatcher import hello
 from worker_agent.sdk.runtime import Wait
-from worker_agent.tasks.dispatcher.decisions.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
-from worker_agent.tasks.dispatcher.decisions.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.executor.pause import resident_s
+from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
 
 DAY_S = 86_400
 

@@ -1,0 +1,160 @@
+"""Wait for the results and output of tasks over one stream to each owner, so that all that is new shares a frame."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+from coordinator.api.v1.task_pb2 import FollowTasksRequest, TaskCredential, TaskOutput, TaskUpdate
+from coordinator.common.model.errors import CoordinatorError, IndefiniteError, NotPrimary, Overloaded, Unreachable
+from coordinator.common.rpc.errors import CLOSED, error_of_detail, translate_rpc_errors
+from coordinator.common.rpc.state.calls import StateCalls
+from coordinator.common.rpc.workers import WorkerLink
+from coordinator.common.runtime.ticks import next_tick
+from coordinator.features.tasks import model
+
+CHECK_S = 1.0
+"""How often the shard map is checked, because a frozen or cut-off owner cannot end a stream."""
+IDLE_CHECKS = 5
+MAP_TIMEOUT_S = 2.0
+UNREAD_MAX = 256
+UNREAD_BYTES_MAX = 2 << 20
+"""A reader that is this far behind is unsubscribed. It continues from stored output when it has caught up."""
+
+
+class Subscription:
+    """What one stream has received for one caller."""
+
+    def __init__(self, stream: FollowStream, number: int, key_hash: int) -> None:
+        self.stream = stream
+        self.number = number
+        self.key_hash = key_hash
+        self._unread: deque[TaskUpdate] = deque()
+        self._unread_bytes = 0
+        self._error: CoordinatorError | None = None
+        self._waiter: asyncio.Future[None] | None = None
+
+    def add(self, update: TaskUpdate) -> None:
+        """Take an update from the stream."""
+        if update.HasField("error"):
+            self.fail(error_of_detail(update.error))
+            return
+        self._unread.append(update)
+        if update.HasField("task"):
+            del self.stream.subscriptions[self.number]
+        elif self._waiter is None:
+            self._unread_bytes += update.ByteSize()
+            if len(self._unread) > UNREAD_MAX or self._unread_bytes > UNREAD_BYTES_MAX:
+                self.fail(Overloaded("the reader has fallen behind"))
+        self._wake()
+
+    def fail(self, error: CoordinatorError) -> None:
+        """End with an error, after the updates so far."""
+        self._error = error
+        self.close()
+        self._wake()
+
+    def close(self) -> None:
+        """Unsubscribe. Idempotent."""
+        if self.stream.subscriptions.pop(self.number, None):
+            self.stream.request().ended.append(self.number)
+
+    def _wake(self) -> None:
+        if (waiter := self._waiter) and not waiter.done():
+            waiter.set_result(None)
+        self._waiter = None
+
+    async def next(self) -> TaskUpdate:
+        """Return all that has arrived as one update. Raises the error that has ended the subscription."""
+        while not self._unread:
+            if self._error:
+                raise self._error
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+        update, self._unread_bytes = self._unread.popleft(), 0
+        while self._unread:
+            update.MergeFrom(self._unread.popleft())
+        return update
+
+
+class FollowStream:
+    """One FollowTasks call. It ends, and fails its subscriptions, on any error or when it has been idle."""
+
+    def __init__(self, link: WorkerLink, calls: StateCalls) -> None:
+        self.link = link
+        self.subscriptions: dict[int, Subscription] = {}
+        self.is_open = True
+        self._calls = calls
+        self._numbers = itertools.count(1)
+        self._requests: deque[FollowTasksRequest] = deque()
+        self._has_requests = asyncio.Event()
+
+    def subscribe(self, task_id: str, after: TaskOutput | None, credential: TaskCredential | None) -> Subscription:
+        """Ask for a task's final record, and for its output after a position unless that is None."""
+        number = next(self._numbers)
+        self.request().subscriptions.add(number=number, id=task_id, after=after, credential=credential)
+        subscription = self.subscriptions[number] = Subscription(self, number, model.task_hash(task_id))
+        return subscription
+
+    def request(self) -> FollowTasksRequest:
+        """Return the next request to be sent."""
+        if not self._requests or len(self._requests[-1].subscriptions) >= model.BATCH_TASKS_MAX:
+            self._requests.append(FollowTasksRequest())
+            self._has_requests.set()
+        return self._requests[-1]
+
+    async def run(self) -> None:
+        """Carry the stream until it ends."""
+        error: CoordinatorError = IndefiniteError(CLOSED)
+        call, parts = None, list[asyncio.Task[None]]()
+        self.link.streams += 1
+        try:
+            with translate_rpc_errors(self.link.address):
+                call = self.link.tasks.FollowTasks()
+            # If a write fails, the reader gets the call's status.
+            parts = [asyncio.create_task(each) for each in (self._read(call), self._watch(), self._write(call))]
+            for done in (await asyncio.wait(parts[:2], return_when=asyncio.FIRST_COMPLETED))[0]:
+                done.result()
+            error = Unreachable(f"the stream to {self.link.address} has ended")
+        except CoordinatorError as failure:
+            error = failure.with_traceback(None)
+        finally:
+            self.is_open = False
+            self.link.streams -= 1
+            for subscription in list(self.subscriptions.values()):
+                subscription.fail(error)
+            for each in parts:
+                each.cancel()
+            if call:
+                call.cancel()
+            await asyncio.gather(*parts, return_exceptions=True)
+
+    async def _write(self, call: Any) -> None:
+        while True:
+            while self._requests:
+                await call.write(self._requests.popleft())
+            self._has_requests.clear()
+            await self._has_requests.wait()
+
+    async def _read(self, call: Any) -> None:
+        with translate_rpc_errors(self.link.address):
+            async for response in call:
+                for update in response.updates:
+                    if subscription := self.subscriptions.get(update.number):
+                        subscription.add(update)
+
+    async def _watch(self) -> None:
+        """Fail the subscriptions whose shards have another primary. Return when there have been none for a while."""
+        idle_checks, older = 0, self._calls.map.cached
+        while idle_checks < IDLE_CHECKS or self.subscriptions:
+            await next_tick(CHECK_S)  # All streams wake together, so they share one fetch of the shard map.
+            idle_checks = 0 if self.subscriptions else idle_checks + 1
+            with suppress(CoordinatorError):
+                if self.subscriptions and (table := await self._calls.map.poll(MAP_TIMEOUT_S)) is not older:
+                    for each in list(self.subscriptions.values()):
+                        if table.locate_hash(each.key_hash).address not in ("", self.link.address):
+                            each.fail(NotPrimary(f"{self.link.address} no longer owns the task"))
+        self.is_open = False

@@ -1,0 +1,49 @@
+"""The leader's part in dispatch: it adds up what the dispatchers use of their shared limits, and names the suspects."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
+from coordinator.common.model import NodeState
+from coordinator.core.machine.state import State
+
+NAMES_MAX = 10_000
+
+
+class SharedUsage:
+    """The latest DispatcherSamples.usage of each shard worker. Pure."""
+
+    def __init__(self) -> None:
+        self._by_worker: dict[str, dict[str, float]] = {}
+        self._totals = Counter[str]()
+        self._nodes: object = None
+        self._suspects: list[str] = []
+
+    def on_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
+        """Take a worker's report."""
+        if heartbeat.HasField("dispatcher") and len(heartbeat.dispatcher.usage) <= NAMES_MAX:
+            self._replace(node_id, dict(heartbeat.dispatcher.usage))
+
+    def _replace(self, node_id: str, usage: dict[str, float]) -> None:
+        if usage != (old := self._by_worker.get(node_id, {})):
+            self._totals.update(usage)
+            self._totals -= Counter(old)
+            self._by_worker[node_id] = usage
+
+    def complete(self, grant: LeaseGrant, state: State, node_id: str) -> None:
+        """Add what a worker's dispatcher needs to its lease grant."""
+        if self._nodes is not state.nodes:
+            self._nodes = state.nodes
+            self._suspects = [
+                each.id for each in state.nodes.values() if each.is_suspect or each.state is NodeState.DOWN
+            ]
+            for name in [
+                each for each in self._by_worker if each not in state.nodes or not state.nodes[each].is_serving
+            ]:
+                self._replace(name, {})
+                self._by_worker.pop(name, None)
+        if (node := state.nodes.get(node_id)) and not node.is_stateless:
+            grant.suspects.extend(self._suspects)
+            if self._totals:
+                grant.others_usage.update(self._totals - Counter(self._by_worker.get(node_id, {})))

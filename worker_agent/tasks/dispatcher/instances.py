@@ -1,0 +1,132 @@
+"""An instance as one dispatcher sees it: its stream, what it offers, and the attempts that it holds. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from coordinator.api.v1.dispatch_pb2 import (
+    AttemptReport,
+    Confirmation,
+    DispatcherFrame,
+    InstanceStatus,
+    OwnerMessage,
+    PoolDemand,
+    PoolLoad,
+)
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.features.tasks.model import BATCH_BYTES
+from worker_agent.tasks.dispatcher.queues import Entry
+
+NO_REPORT = AttemptReport()
+
+
+class Instance:
+    """An instance that is connected or still holds attempts."""
+
+    def __init__(self, instance_id: str) -> None:
+        self.id = instance_id
+        self.incarnation = ""
+        self.address = ""
+        """Where this incarnation is known to have accepted a connection."""
+        self.is_stateless = False
+        self.wake: Callable[[], None] | None = None
+        """Called when there is something to send. None while it is disconnected."""
+        self.heard_at_s = -math.inf
+        self.heard_sent_s = 0.0
+        """The instance's own time in its last frame."""
+        self.is_silent = False
+        """It should have sent a heartbeat by now, or the leader suspects it."""
+        self.claims: dict[int, Claim] = {}
+        self.unsent_bytes = 0
+        self._messages: deque[tuple[OwnerMessage, int]] = deque()
+        self._confirmations: list[Confirmation] = []
+        self._demands: dict[str, PoolDemand] = {}
+
+    def set_stream(self, wake: Callable[[], None] | None) -> None:
+        """Start or end a stream. What the previous one has not sent is lost."""
+        if self.wake:
+            self.wake()
+        self.wake, self.is_silent, self.unsent_bytes = wake, False, 0
+        self._messages, self._confirmations, self._demands = deque(), [], {}
+
+    def send(self, message: OwnerMessage) -> None:
+        """Queue a message, unless the instance is disconnected."""
+        if self.wake:
+            self._messages.append((message, size_bytes := message.ByteSize()))
+            self.unsent_bytes += size_bytes
+            self.wake()
+
+    def confirm(self, confirmation: Confirmation) -> None:
+        """Queue the answer to a heartbeat."""
+        if self.wake:
+            self._confirmations.append(confirmation)
+            self.wake()
+
+    def announce(self, demand: PoolDemand) -> None:
+        """Queue a pool's demand, in place of any that is still unsent."""
+        if self.wake:
+            self._demands[demand.pool] = demand
+            self.wake()
+
+    def take_frame(self) -> DispatcherFrame | None:
+        """Return the next frame to send, if there is anything."""
+        if not (self._messages or self._confirmations or self._demands):
+            return None
+        frame = DispatcherFrame(heard_s=self.heard_sent_s, confirmations=self._confirmations)
+        self._confirmations, left_bytes = [], self.unsent_bytes - BATCH_BYTES
+        while self._messages and self.unsent_bytes > left_bytes:
+            message, size_bytes = self._messages.popleft()
+            frame.messages.append(message)
+            self.unsent_bytes -= size_bytes
+        if self._demands and not self._messages:  # A demand no longer counts the assignments that precede it.
+            frame.demands.extend(self._demands.values())
+            self._demands = {}
+        return frame
+
+
+@dataclass(slots=True, eq=False)
+class Offer:
+    """A connected instance's part in one pool."""
+
+    instance: Instance
+    names: frozenset[str]
+    status: InstanceStatus
+    load: PoolLoad = field(default_factory=PoolLoad)
+    assignments: int = 0
+    """How many have been sent on this stream."""
+    unsent: dict[Claim, float] = field(default_factory=dict)
+    """The claims that wait for their commit, and since when."""
+    demand: PoolDemand = field(default_factory=PoolDemand)
+    """As last announced."""
+    announced_s: float = -math.inf
+    reserved_slots: int = 0
+
+    @property
+    def on_their_way(self) -> int:
+        """The assignments that `load` does not count yet."""
+        return len(self.unsent) + max(0, self.assignments - self.load.assignments)
+
+    def free_slots(self, is_urgent: bool) -> int:
+        """Return how many more tasks the instance would probably accept."""
+        return (self.load.free if is_urgent else self.load.unreserved) - self.on_their_way
+
+
+class Claim:
+    """The current attempt of a task."""
+
+    def __init__(self, attempt_id: int, entry: Entry, task: Task, instance: Instance, now_s: float) -> None:
+        self.id = attempt_id
+        self.entry = entry
+        self.task = task
+        self.instance = instance
+        self.heard_at_s = now_s
+        """When its holder last showed that it has it."""
+        self.report = NO_REPORT
+
+    def idle_ms(self, now_ms: int) -> int:
+        """Return for how long it has waited for a time, a signal or a child."""
+        idle_ms = self.report.idle_ms + now_ms - (self.report.idle_since_unix_ms or now_ms)
+        return max(0, min(idle_ms, now_ms - self.task.attempts[-1].started_unix_ms))

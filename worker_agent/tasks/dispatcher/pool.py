@@ -1,0 +1,445 @@
+"""One pool in one dispatcher: which ready task gets which slot, and what demand the instances are told of. Pure.
+
+A task is claimed only for a slot that an instance has reported as free or has granted. The report can be out of date,
+and the instance then declines. While tasks remain that no slot is left for, the pool announces its demand to each
+instance that could run them. ../executor/slots.py decides who gets the next slot.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolDemand, PoolOffer
+from coordinator.common.model.errors import QueueFull, WouldMissDeadline
+from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES
+from worker_agent.tasks.dispatcher import deadlines
+from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
+from worker_agent.tasks.dispatcher.load import LoadMeter
+from worker_agent.tasks.dispatcher.queues import Entry, Lane, Phase, ReadyQueues, Run
+from worker_agent.tasks.dispatcher.throttles import FlowGates, Gate, ThrottledTasks
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.dispatcher.machine import Dispatcher
+
+RECHECK_S = 0.5
+"""How soon to look again at tasks that cannot start. It also renews the demand."""
+CLAIMS_PER_TURN = 500
+BACKGROUND_BURST_S = 0.1
+ROOM_FACTOR = 9
+"""A user may hold this many times the room that is left in a queue or buffer. One user alone can thus fill 90 %."""
+SHARED_S = 600.0
+"""A pool counts as shared for this long after another user's submission."""
+
+
+class Pool:
+    """The tasks of one pool that are in this worker's memory, and the instances that serve it."""
+
+    def __init__(self, name: str, dispatcher: Dispatcher) -> None:
+        self.name = name
+        self.settings = dispatcher.settings.pool(name)
+        self.dispatcher = dispatcher
+        self.offers: dict[str, Offer] = {}
+        self.claims: dict[Claim, None] = {}
+        self.ready = ReadyQueues(dispatcher.user_weight)
+        self.forecast = deadlines.Forecast()
+        self.gates = FlowGates()
+        self.throttled = ThrottledTasks()
+        self.balancer = PoolBalancer(dispatcher.rng, self.settings)
+        self.meter = LoadMeter(self, dispatcher.clock.monotonic())
+        self.counts = Counter[tuple[int, str, Phase | None]]()
+        """By class, stage and phase."""
+        self.queue_sizes = Counter[str]()
+        self.wake_at_s = math.inf
+        """When `fill` is due if nothing happens."""
+        self._clock = dispatcher.clock
+        self._user_sizes = Counter[tuple[str, str]]()
+        """By queue and user, the tasks in memory; by "" and user, the running ones."""
+        self._gate: Gate | None = None
+        self._background_at_s = -math.inf
+        self._submitters = [("", -math.inf)] * 2
+        """The last two users who submitted, and when."""
+        self._has_demand = False
+
+    # Tasks
+
+    def move(self, entry: Entry, phase: Phase | None) -> None:
+        """Change a task's phase. None stands for a task that is not in memory."""
+        old = entry.phase
+        if old is Phase.READY:
+            self.ready.remove(entry)
+        self.counts[entry.priority, entry.stage, old] -= 1
+        self.counts[entry.priority, entry.stage, phase] += 1
+        if entry.stage:
+            self.dispatcher.count_item(entry, phase)
+        elif runnable := (phase is Phase.READY) - (old is Phase.READY):
+            self.forecast.count(entry, runnable)
+        if change := (phase is not None) - (old is not None):
+            self.queue_sizes[entry.queue] += change
+            add_count(self._user_sizes, (entry.queue, entry.user), change)
+        if change := (phase is Phase.RUNNING) - (old is Phase.RUNNING):
+            add_count(self._user_sizes, ("", entry.user), change)
+        entry.phase = phase
+        if phase is Phase.READY:
+            self.ready.add(entry)
+        elif phase is None:
+            self.throttled.remove(entry)
+        self.dispatcher.changed_pools.add(self)
+
+    def release(self, entry: Entry) -> None:
+        """Queue a task that needs only a slot."""
+        self.move(entry, Phase.THROTTLED if self.gates.park(entry) else Phase.READY)
+
+    def admit(self, entry: Entry, buffer: int, line_wait_s: float | None) -> None:
+        """Raise QueueFull unless there is room for a new task.
+
+        Args:
+            buffer: That of its pipeline stage, or 0.
+            line_wait_s: Its predicted wait for its user's earlier tasks, or None if its deadline is not checked.
+        """
+        dispatcher, queue, user = self.dispatcher, entry.queue, entry.user
+        own, others = self.queue_sizes[queue], dispatcher.others[f"queue {self.name} {queue}"]
+        if refusal := _lack_of_room(self.settings.waiting_max, own, others, self._user_sizes[queue, user]):
+            problem = f"queue {queue} of pool {self.name} is full{refusal[0]} tasks); try again later or add instances"
+            raise QueueFull(problem, is_user_limit=refusal[1])
+        if buffer:
+            own, others = dispatcher.queued_items[entry.stage], dispatcher.others[f"queued {entry.stage}"]
+            if refusal := _lack_of_room(buffer, own, others, dispatcher.user_items[entry.stage, user]):
+                problem = f"the buffer of pipeline stage {entry.name} is full{refusal[0]} items); try again later"
+                raise QueueFull(problem, is_user_limit=refusal[1])
+        if line_wait_s is not None:
+            self._check_deadline(entry, line_wait_s)
+
+    def on_submitted(self, entry: Entry) -> None:
+        """Count a task that has been accepted."""
+        self._submitters = [
+            self._submitters[self._submitters[1][0] != entry.user],
+            (entry.user, self._clock.monotonic()),
+        ]
+        self.meter.on_submitted(entry)
+
+    def _check_deadline(self, entry: Entry, line_wait_s: float) -> None:
+        now_s, left_s = self._clock.monotonic(), (entry.expires_ms - self._clock.wall_ms()) / 1000
+        slot_wait_s = 0.0
+        if not entry.continues and (usable := self._usable_for(entry)):
+            names = frozenset.intersection(*{each.names for each in usable})
+            weight = self.dispatcher.user_weight(entry.user)
+            # The instances divide their slots among the dispatchers in proportion to the users who wait.
+            own = weight + sum(lane.weight for lane in self.ready.lanes.values() if lane.priority <= entry.priority)
+            others = sum(self.dispatcher.others[f"users {self.name} {each}"] for each in range(entry.priority + 1))
+            slots = sum(each.status.slots for each in usable) * own / (own + others)
+            slot_wait_s = self.forecast.queue_wait_s(entry, names, slots, _free_slots(usable), weight, now_s)
+        wait_s = slot_wait_s + line_wait_s
+        if wait_s and (1 + deadlines.MARGIN) * wait_s + (run_s := self.forecast.needed_s(entry, now_s)) > left_s:
+            if 2 * slot_wait_s > wait_s:  # The autoscaler and alerts must see what is turned away for lack of slots.
+                self.meter.observe("request_rate", entry, 1)
+                self.meter.observe("sla_percent", entry, 0)
+            raise WouldMissDeadline(
+                f"task {entry.name} would probably miss its deadline of {left_s:.3g} s: it would wait about "
+                f"{wait_s:.3g} s in pool {self.name} and run for {run_s:.3g} s; "
+                "try again later, allow more time or add instances"
+            )
+
+    # Attempts
+
+    def before_end(self, claim: Claim, result: AttemptResult) -> None:
+        """Learn from an attempt's result, before its task's record has it."""
+        entry, task, now_s, now_ms = claim.entry, claim.task, self._clock.monotonic(), self._clock.wall_ms()
+        started_ms = task.attempts[-1].started_unix_ms
+        duration_ms = max(0, now_ms - started_ms)
+        succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        # The caller chose the deadline and the queue used it up, so it says nothing about the instance.
+        is_late = (
+            result.outcome == task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
+            and entry.has_deadline
+            and entry.expires_ms < started_ms + 1000 * task.timeout_s
+        )
+        self.meter.on_end(claim, result, duration_ms, now_ms)
+        has_failed = result.outcome in RETRIED_OUTCOMES
+        entry.avoid = claim.instance.id if has_failed else ""
+        if succeeded or (has_failed and not is_late and not result.is_child_late):
+            self.balancer.record(claim.instance.id, duration_ms, succeeded, now_s, entry.user)
+        if (run := entry.run) is None:  # An adopted attempt's time includes the failover.
+            return
+        run.slot_ms += (busy_ms := duration_ms - claim.idle_ms(now_ms))
+        if entry.continues and entry.continues is not run:
+            entry.continues.slot_ms += busy_ms
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and entry.has_deadline:
+            entry.continues = deadlines.continue_run(entry)
+            return
+        entry.run = entry.continues = None
+        if succeeded or is_late:
+            # Without a deadline, its waits may have been for the whole backlog.
+            duration_ms = max(0, now_ms - run.started_ms) if entry.has_deadline else busy_ms
+            self.forecast.record(entry, run.slot_ms / 1000, duration_ms / 1000, now_s, was_stopped=is_late)
+
+    def after_end(self, claim: Claim, result: AttemptResult) -> None:
+        """Apply an attempt's throttle, once its task has been queued again or has ended."""
+        entry = claim.entry
+        if entry.phase and (result.throttle or not self.throttled.is_empty):
+            self.throttled.update(entry, claim.task)
+        if not result.throttle:
+            if successor := self.gates.release_successor(entry):
+                self.move(successor, Phase.READY)
+        elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER:
+            self.gates.close(entry, self._clock.wall_ms(), result.retry_after_s)
+        elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
+            self.pause(result.retry_after_s)
+        elif entry.phase is Phase.READY and entry.pool == self.name:
+            self.ready.move_to_front(entry)
+
+    def pause(self, delay_s: float) -> None:
+        """Start nothing for a delay, because a provider has throttled the pool."""
+        self._gate = self._gate or Gate()
+        self._gate.close(self._clock.wall_ms(), delay_s)
+        self.dispatcher.changed_pools.add(self)
+
+    # Instances
+
+    def set_offer(self, instance: Instance, sent: PoolOffer) -> None:
+        """Take what an instance offers."""
+        status = dispatch_pb2.InstanceStatus.FromString(sent.status.SerializeToString())  # Lets go of the frame.
+        offer = self.offers.setdefault(instance.id, Offer(instance, frozenset(), status))
+        offer.names, offer.status = frozenset(sent.task_names), status
+        self.balancer.update(instance.id, status, self._clock.monotonic())
+        self.dispatcher.changed_pools.add(self)
+
+    def remove_offer(self, instance_id: str) -> None:
+        """Forget an instance that has disconnected."""
+        if self.offers.pop(instance_id, None):
+            self.balancer.remove(instance_id)
+            self.dispatcher.changed_pools.add(self)
+
+    def excluded_reason(self, offer: Offer) -> str:
+        """Return why an instance gets no tasks, or ""."""
+        if offer.instance.is_silent:
+            return "not answering"
+        return self.balancer.excluded_reason(offer.instance.id, self._clock.monotonic())
+
+    def usable_offers(self) -> list[Offer]:
+        """Return the instances that can receive tasks."""
+        return [each for each in self.offers.values() if not self.excluded_reason(each)]
+
+    def _usable_for(self, entry: Entry) -> list[Offer]:
+        return [each for each in self.usable_offers() if _may_run(each, entry)]
+
+    # Dispatch
+
+    def fill(self) -> None:
+        """Claim tasks for the free slots, and announce the demand that remains."""
+        now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
+        for entry in self.gates.release_due(now_ms):
+            self.move(entry, Phase.READY)
+        self.wake_at_s = math.inf
+        if self._gate and not self.is_throttled(now_ms):
+            self._gate = None
+        if self.ready.lanes or self._has_demand or self.settings.reserved_slots:
+            usable = self.usable_offers()
+            self._divide_reserve(usable)
+            self._claim_slots([each for each in usable if each.free_slots(is_urgent=True) > 0], now_s, now_ms)
+            self._announce(usable, now_s, now_ms)
+        wakes_s = [self.wake_at_s, now_s + (self.gates.next_timer_ms - now_ms) / 1000]
+        if self.ready.lanes or self._has_demand:
+            opens_s = now_s + (self._gate.next_ms - now_ms) / 1000 if self._gate else now_s
+            wakes_s += [each for each in (now_s + RECHECK_S, opens_s, self._background_at_s) if each > now_s]
+        self.wake_at_s = min(wakes_s)
+
+    def _claim_slots(self, free: list[Offer], now_s: float, now_ms: int) -> None:
+        ready, skipped = self.ready, set[Lane]()
+        for _ in range(CLAIMS_PER_TURN):
+            if not free or not (lanes := [lane for lane in ready.lanes.values() if lane not in skipped]):
+                return
+            lane = min(lanes, key=Lane.rank) if len(lanes) > 1 else lanes[0]
+            entry = self._head(lane)
+            if entry.next_stage and self.dispatcher.is_user_backed_up(entry):
+                self.gates.close(entry, now_ms, RECHECK_S)
+            if entry.owner.is_stalled:
+                entry.owner.park(entry)
+            elif self.gates.park(entry):
+                self.move(entry, Phase.THROTTLED)
+            elif self.hold_reason(entry):
+                skipped.add(lane)
+            elif entry.expires_ms <= now_ms:
+                entry.owner.expire(entry)
+            elif entry.has_deadline and self._is_too_late(entry, lane):
+                left_s = (entry.expires_ms - now_ms) / 1000
+                entry.owner.expire(
+                    entry, f"it was not started, because only {left_s:.3g} s were left until its deadline"
+                )
+            elif offer := self._pick(entry, free, now_s):
+                ready.record_claim(lane, now_ms)
+                self._claim(entry, offer, now_s, now_ms)
+                if offer.free_slots(is_urgent=True) <= 0:
+                    free.remove(offer)
+            else:
+                skipped.add(lane)
+        self.wake_at_s = now_s
+
+    def _head(self, lane: Lane) -> Entry:
+        if len(lane.users) > 1 and self._has_full_share(lane.head.user):
+            self.ready.pass_turn(lane)
+        return lane.head
+
+    def _pick(self, entry: Entry, free: list[Offer], now_s: float) -> Offer | None:
+        is_urgent = entry.priority == P0
+        allowed = [each for each in free if _may_run(each, entry) and each.free_slots(is_urgent) > 0]
+        if is_urgent:
+            allowed = [each for each in allowed if each.status.is_dedicated] or allowed
+        if not allowed:
+            return None
+        primary = self.dispatcher.worker_id if entry.user else ""
+        request = Request(entry.user or entry.id, entry.priority - P0, entry.avoid, primary)
+        running = {each.instance.id: each.load.busy + each.on_their_way for each in allowed}
+        chosen = self.balancer.pick(self.settings.balancer or CLASSES[entry.priority].balancer, running, request, now_s)
+        return self.offers[chosen] if chosen else None
+
+    def _claim(self, entry: Entry, offer: Offer, now_s: float, now_ms: int) -> None:
+        if self._gate:
+            self._gate.admitted += 1
+        if entry.priority == BACKGROUND:
+            self._background_at_s = max(self._background_at_s, now_s - BACKGROUND_BURST_S) + self._background_interval_s
+        entry.run = entry.run or Run(now_ms)
+        entry.owner.start(entry, offer)
+
+    def _is_too_late(self, entry: Entry, lane: Lane) -> bool:
+        """Return whether a task that has never run should leave its slot, or its place in line, to another."""
+        if entry.has_run or not self.forecast.is_too_late(entry, self._clock.monotonic(), self._clock.wall_ms()):
+            return False
+        return entry.owner.has_followers_in_line(entry) or lane.size > _free_slots(self._usable_for(entry)) > 0
+
+    def _announce(self, usable: list[Offer], now_s: float, now_ms: int) -> None:
+        lanes = [lane for lane in self.ready.lanes.values() if not self.hold_reason(self._head(lane))]
+        self._has_demand = False
+        for offer in self.offers.values():
+            old, new = offer.demand, PoolDemand(pool=self.name, reserved_slots=offer.reserved_slots)
+            if waiting := [lane for lane in lanes if _may_run(offer, lane.head)] if offer in usable else []:
+                new.priority = min(lane.priority for lane in waiting)
+                urgent = [lane for lane in waiting if lane.priority == new.priority]
+                # Two digits are enough for a lottery, and keep a long backlog from changing with every task.
+                new.users = float(f"{sum(lane.weight for lane in urgent):.2g}")
+                new.tasks = min(sum(lane.size for lane in urgent) + len(offer.unsent), offer.status.slots)
+                new.is_overdue = any(lane.is_overdue(now_ms) for lane in waiting)
+            elif old.priority and offer.unsent:  # These may be using a grant.
+                new.priority, new.users, new.tasks = old.priority, old.users, min(old.tasks, len(offer.unsent))
+            if new != old or (new.priority and now_s >= offer.announced_s + RECHECK_S):
+                offer.demand, offer.announced_s = new, now_s
+                offer.instance.announce(new)
+            self._has_demand |= bool(new.priority)
+
+    def _divide_reserve(self, usable: list[Offer]) -> None:
+        """Spread `reserved_slots` over the instances, in the same way as every other dispatcher does."""
+        if not self.settings.reserved_slots:
+            return
+        ordered = sorted(usable, key=lambda each: (not each.status.is_dedicated, each.status.slots, each.instance.id))
+        ordinary = sum(each.status.slots for each in ordered if not each.status.is_dedicated)
+        dedicated = sum(each.status.slots for each in ordered) - ordinary
+        left = max(0, min(self.settings.reserved_slots - dedicated, ordinary - 1))
+        for index, offer in enumerate(ordered):
+            share = 0 if offer.status.is_dedicated else left // (len(ordered) - index)
+            offer.reserved_slots = min(share, offer.status.slots)
+            left -= offer.reserved_slots
+
+    # Limits
+
+    def hold_reason(self, entry: Entry) -> str:
+        """Return why a ready task may not take a free slot, or ""."""
+        if self._gate and self._gate.next_ms > self._clock.wall_ms():
+            return f"pool {self.name} is throttled by a provider"
+        if entry.next_stage and self.dispatcher.is_backed_up(entry):
+            return "back pressure: the buffer of the next stage is full"
+        if entry.priority == BACKGROUND and self._background_at_s > self._clock.monotonic():
+            return f"the background queue is limited to {self.settings.background_per_s:g} tasks per second"
+        return "the remaining slots are kept for other users" if self._has_full_share(entry.user) else ""
+
+    def _has_full_share(self, user: str) -> bool:
+        """Return whether a user already holds 90 % of the slots of a pool that others use too.
+
+        Tasks are not preempted, so one user's long tasks could otherwise shut everyone else out.
+        """
+        if (running := self._user_sizes["", user]) < ROOM_FACTOR or not user:
+            return False
+        usable, now_s = self.usable_offers(), self._clock.monotonic()
+        is_shared = any(name != user and now_s < at_s + SHARED_S for name, at_s in self._submitters)
+        if not is_shared and not any(each.load.is_shared for each in usable):
+            return False
+        slots = sum(each.status.slots for each in usable)
+        kept = slots // (ROOM_FACTOR + 1)
+        if not kept or running < slots - kept:
+            return False
+        idle = sum(claim.entry.user == user for claim in self.claims if claim.report.idle_since_unix_ms)
+        return running - idle >= slots - kept
+
+    @property
+    def _background_interval_s(self) -> float:
+        return (1 + self.dispatcher.others[f"background {self.name}"]) / self.settings.background_per_s
+
+    def is_throttled(self, now_ms: int) -> bool:
+        """Return whether a provider has recently throttled the pool, so that more instances would not help."""
+        return self._gate is not None and now_ms < self._gate.ends_ms
+
+    def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
+        """Return whether a lane waits for a rate limit instead of a slot."""
+        # The limit lifts for a moment before each claim. A lane that waits for slots falls a whole burst behind it.
+        margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s)
+        return lane.priority == BACKGROUND and self._background_at_s > now_s - margin_s
+
+    def usage(self) -> Counter[str]:
+        """Return this pool's part of `Dispatcher.usage`."""
+        usage = Counter({f"queue {self.name} {queue}": size for queue, size in self.queue_sizes.items()})
+        usage.update({f"failures {self.name} {name}": count for name, count in self.balancer.failures().items()})
+        for lane in self.ready.lanes.values():
+            usage[f"users {self.name} {lane.priority}"] += round(lane.weight)
+            usage[f"background {self.name}"] |= lane.priority == BACKGROUND
+        return usage
+
+    def waiting_reason(self, entry: Entry) -> str:
+        """Explain why a ready task has not started."""
+        if reason := self.hold_reason(entry):
+            return reason
+        reasons = {
+            name: self.excluded_reason(each) or ("" if _may_run(each, entry) else "dedicated to P0")
+            for name, each in self.offers.items()
+            if entry.name in each.names
+        }
+        if not reasons:
+            advice = "start a worker with --app, unless the pool is autoscaled"
+            return f"no instance in pool {self.name} offers {entry.name}; {advice}"
+        if all(reasons.values()):
+            return "no instance can take it: " + "; ".join(f"{name}: {why}" for name, why in list(reasons.items())[:5])
+        if entry.priority != P0 and self.settings.reserved_slots and _free_slots(self._usable_for(entry)):
+            return "the remaining slots are reserved for P0"
+        queued = sum(lane.size for lane in self.ready.lanes.values() if lane.priority <= entry.priority) - 1
+        return (
+            f"no free slot in pool {self.name}; other tasks queued at this priority or higher on its worker: {queued}"
+        )
+
+
+def add_count(counts: Counter[tuple[str, str]], key: tuple[str, str], change: int) -> None:
+    """Change a count, and forget it at zero, because users are unlimited in number."""
+    if count := counts[key] + change:
+        counts[key] = count
+    else:
+        counts.pop(key, None)
+
+
+def _may_run(offer: Offer, entry: Entry) -> bool:
+    return entry.name in offer.names and (entry.priority == P0 or not offer.status.is_dedicated)
+
+
+def _free_slots(offers: Iterable[Offer]) -> int:
+    return sum(max(0, each.free_slots(is_urgent=True)) for each in offers)
+
+
+def _lack_of_room(limit: int, own: int, others: float, users: int) -> tuple[str, bool] | None:
+    """Return part of the message for a full queue, and whether the user has filled it. Every worker has room for one."""
+    size = own + round(others)
+    if not own or (size < limit and users < ROOM_FACTOR * (limit - size)):
+        return None
+    # A queue that many users have filled also refuses those who have little in it.
+    return f"{'' if size >= limit else ' for this user'} ({size}", 2 * users > limit > size

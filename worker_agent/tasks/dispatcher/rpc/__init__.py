@@ -1,1 +1,0 @@
-"""The gRPC services of the dispatchers: who may call, and submissions, queries and replays."""

@@ -1,0 +1,178 @@
+"""Hold back tasks that would only be throttled again. Pure.
+
+A throttled attempt closes a gate for its delay. The gate then admits one task, and twice as many in each following
+step, until another attempt is throttled. A backlog of any size therefore costs only a few wasted attempts per delay.
+
+Each dispatcher has one gate for the pool. Each *flow*, the tasks with one user, handler and class, has another while it is throttled.
+Gates are not stored: after a failover, the first throttled attempt closes them again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import count, takewhile
+
+from coordinator.api.v1.task_pb2 import Task, TaskAttempt
+from worker_agent.sdk.llm.errors import describe_fault
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
+
+STEP_MS = 250
+STEPS_MAX = 20
+"""A gate is fully open after this many steps without a throttle."""
+PAUSE_S_MAX = 60.0
+RELEASES_PER_TURN = 500
+RETRY_MS = 15_000
+"""A provider that has throttled no task for this long after the last one was due is taken to have recovered."""
+
+Flow = tuple[str, str, int]
+
+
+@dataclass(slots=True)
+class Gate:
+    """Paces the tasks behind one throttle."""
+
+    opens_ms: int = 0
+    admitted: int = 0
+    """Since it was last closed."""
+
+    def close(self, now_ms: int, delay_s: float) -> None:
+        """Admit nothing for a delay, and then start slowly."""
+        self.opens_ms = max(self.opens_ms, now_ms + round(1000 * min(delay_s, PAUSE_S_MAX)))
+        self.admitted = 0
+
+    @property
+    def next_ms(self) -> int:
+        """When the next task may pass."""
+        return self.opens_ms + STEP_MS * ((self.admitted + 1).bit_length() - 1)
+
+    @property
+    def ends_ms(self) -> int:
+        """When the gate can be forgotten."""
+        return self.opens_ms + STEP_MS * STEPS_MAX
+
+
+@dataclass(slots=True)
+class _FlowGate(Gate):
+    parked: list[tuple[int, int, Entry]] = field(default_factory=list)
+    """A heap of (sequence, tie-breaker, task). Tasks that have left the THROTTLED phase are skipped."""
+    passed: set[str] = field(default_factory=set)
+    wake_ms: float = math.inf
+
+
+def _flow(entry: Entry) -> Flow:
+    return entry.user, entry.name, entry.priority
+
+
+class ThrottledTasks:
+    """The unfinished tasks whose latest ended attempt was throttled. Only the metrics use this."""
+
+    def __init__(self) -> None:
+        self.by_provider: set[Entry] = set()
+        self.by_quota: set[Entry] = set()
+        self.fault = ""
+        """What the model endpoint last answered; empty if a handler raised `Throttled` itself."""
+        self._since_ms = self._until_ms = 0
+        """The period in which no task has got past the provider's rate limit. It ends with the longest delay."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no task is throttled."""
+        return not self.by_provider and not self.by_quota
+
+    def stalled_ms(self, now_ms: int) -> int:
+        """Return for how long no task has got past a provider's rate limit."""
+        return max(0, now_ms - self._since_ms) if self.by_provider and now_ms < self._until_ms else 0
+
+    def update(self, entry: Entry, task: Task) -> None:
+        """Follow a task whose attempt has ended, or that a new owner has loaded."""
+        self.by_quota.discard(entry)
+        ended = [each for each in reversed(task.attempts) if each.finished_unix_ms]
+        attempt = ended[0] if ended else TaskAttempt()
+        if attempt.is_rate_limited:
+            self.fault = describe_fault(attempt.error)
+            # An agent that makes many calls may end every attempt with a 429, and still get on.
+            has_advanced = self.fault and attempt.tokens
+            if has_advanced or not self.by_provider or attempt.finished_unix_ms >= self._until_ms:
+                self._since_ms = attempt.finished_unix_ms
+            if not has_advanced and entry not in self.by_provider:  # An outage must not look new after a failover.
+                *_, first = takewhile(lambda each: each.is_rate_limited, ended)
+                self._since_ms = min(self._since_ms, first.finished_unix_ms)
+            self._until_ms = max(self._until_ms, task.due_unix_ms + RETRY_MS)
+            self.by_provider.add(entry)
+        elif attempt.is_over_quota:
+            self.by_quota.add(entry)
+            self.by_provider.discard(entry)
+        elif entry in self.by_provider:
+            self.by_provider.remove(entry)
+            self._since_ms = attempt.finished_unix_ms
+
+    def remove(self, entry: Entry) -> None:
+        """Forget a task that has left memory."""
+        self.by_provider.discard(entry)
+        self.by_quota.discard(entry)
+
+
+class FlowGates:
+    """The gates of the throttled flows, and the tasks that are parked behind them, oldest first."""
+
+    def __init__(self) -> None:
+        self._ticks = count()
+        self._gates: dict[Flow, _FlowGate] = {}
+        self._timers: list[tuple[int, Flow]] = []
+
+    @property
+    def next_timer_ms(self) -> float:
+        """When `release_due` may next have work."""
+        return self._timers[0][0] if self._timers else math.inf
+
+    def close(self, entry: Entry, now_ms: int, delay_s: float) -> None:
+        """Close the gate of a throttled task's flow."""
+        gate = self._gates.setdefault(_flow(entry), _FlowGate())
+        gate.close(now_ms, delay_s)
+        gate.passed.clear()
+        self._schedule(_flow(entry), gate.next_ms)
+
+    def park(self, entry: Entry) -> bool:
+        """Park a runnable task unless it may pass. If this returns True, move the task to THROTTLED."""
+        if not self._gates or (gate := self._gates.get(_flow(entry))) is None or entry.id in gate.passed:
+            return False
+        heapq.heappush(gate.parked, (entry.sequence, next(self._ticks), entry))
+        self._schedule(_flow(entry), gate.next_ms)
+        return True
+
+    def release_successor(self, finished: Entry) -> Entry | None:
+        """Let one task through in place of one that has run, which may have freed what the flow is waiting for."""
+        return self._pop(gate) if self._gates and (gate := self._gates.get(_flow(finished))) else None
+
+    def release_due(self, now_ms: int) -> Iterator[Entry]:
+        """Yield the parked tasks that may pass now."""
+        for _ in range(RELEASES_PER_TURN):
+            if self.next_timer_ms > now_ms:
+                return
+            at_ms, flow = heapq.heappop(self._timers)
+            if (gate := self._gates.get(flow)) is None or gate.wake_ms != at_ms:
+                continue
+            gate.wake_ms = math.inf
+            if gate.next_ms <= now_ms and (entry := self._pop(gate)):
+                gate.admitted += 1
+                yield entry
+            if gate.parked or now_ms < gate.ends_ms:
+                self._schedule(flow, gate.next_ms if gate.parked else gate.ends_ms)
+            else:
+                del self._gates[flow]
+
+    def _schedule(self, flow: Flow, at_ms: int) -> None:
+        if at_ms < self._gates[flow].wake_ms:
+            self._gates[flow].wake_ms = at_ms
+            heapq.heappush(self._timers, (at_ms, flow))
+
+    def _pop(self, gate: _FlowGate) -> Entry | None:
+        while gate.parked:
+            entry = heapq.heappop(gate.parked)[2]
+            if entry.phase is Phase.THROTTLED:
+                gate.passed.add(entry.id)
+                return entry
+        return None

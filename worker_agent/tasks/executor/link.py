@@ -1,0 +1,310 @@
+"""Serve the requests of a handler that concern its task's owner. See sdk/runtime.py for their meaning."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, cast
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import (
+    AttemptNotice,
+    AttemptReply,
+    AttemptRequest,
+    AttemptWrite,
+    ChildRequest,
+    TakeRequest,
+    TurnChanges,
+)
+from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import TaskCancelled, WaitCycle, WouldMissDeadline
+from coordinator.common.model.keys import SCHEDULE_PREFIX
+from coordinator.common.rpc.errors import error_of_detail
+from coordinator.features.schedules.rate import runs_per_minute
+from worker_agent.sdk.runtime import Changes, JournalEntry, ReadLog, Signal, Submission, TakePending
+from worker_agent.state.writes import SCAN_ITEMS_MAX
+from worker_agent.tasks.executor.holder import Held, Holder
+from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
+
+LINE_DELAY_S = 0.05
+"""How long a log line waits for another write to share, such as the result of a short task."""
+UNACKED_BYTES_MAX = 512 << 10
+"""Unstored writes at which a handler's output waits."""
+DEADLINE_SLACK_MS = 1000
+"""A shared deadline travels as a duration, so a child's can differ a little from its parent's."""
+
+
+class OwnerLink:
+    """One attempt's connection to its owner, whoever that is. Calls wait through outages, until it is revoked."""
+
+    def __init__(
+        self,
+        holder: Holder,
+        held: Held,
+        clock: Clock,
+        on_notice: Callable[[AttemptNotice], None],
+        on_revoked: Callable[[str], None],
+    ) -> None:
+        self.assignment = held.assignment
+        self.on_notice = on_notice
+        self.steps = held.assignment.steps
+        """The length of the step log."""
+        self.log_bytes = held.assignment.log_bytes
+        self.has_late_child = False
+        """A child has run out of the time that this task has itself."""
+        self._holder = holder
+        self._held = held
+        self._clock = clock
+        self._on_revoked = on_revoked
+        self._loop = asyncio.get_running_loop()
+        self._acks: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._replies: dict[int, asyncio.Future[AttemptReply]] = {}
+        self._confirmations: list[asyncio.Future[None]] = []
+        self._numbers = itertools.count(1)
+        self._next: AttemptWrite | None = None
+        """What goes with the next write."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._revocation = ""
+        self._reads: dict[str, Item] = {}
+        self._older_reads: dict[str, Item] = {}
+        """Reads since the last commit point that are no longer answered from `_reads`."""
+
+    # The holder's calls
+
+    def on_ack(self, number: int) -> None:
+        while self._acks and self._acks[0][0] <= number:
+            _resolve(self._acks.popleft()[1], None)
+
+    def on_reply(self, reply: AttemptReply) -> None:
+        if future := self._replies.get(reply.number):
+            _resolve(future, reply)
+
+    def on_confirmed(self) -> None:
+        while self._confirmations:
+            _resolve(self._confirmations.pop(), None)
+
+    def on_revoked(self, reason: str) -> None:
+        self._revocation = reason
+        self._on_revoked(reason)
+        pending: list[asyncio.Future[Any]] = [*self._replies.values(), *self._confirmations]
+        for future in (*pending, *(each for _, each in self._acks)):
+            if not future.done():
+                future.set_exception(TaskCancelled(reason))
+                future.exception()  # Its caller may have been cancelled too.
+
+    def _future(self) -> asyncio.Future[Any]:
+        if self._revocation:
+            raise TaskCancelled(self._revocation)
+        return self._loop.create_future()
+
+    # Writes
+
+    def write(self, write: AttemptWrite) -> int:
+        """Send a write with whatever has been waiting for one, and return its number."""
+        if self._next is not None:
+            self._next.MergeFrom(write)
+            write, self._next = self._next, None
+        if self._timer:
+            self._timer.cancel()
+            self._timer = None
+        self.steps += len(write.steps)
+        self.log_bytes += write.ByteSize()
+        return self._holder.write(self._held, write)
+
+    def until_stored(self, number: int) -> asyncio.Future[None]:
+        """Return a future that is done once a write is durable. It raises TaskCancelled if the attempt is revoked."""
+        self._acks.append((number, future := self._future()))
+        return future
+
+    def _with_next_write(self) -> AttemptWrite:
+        if self._next is None:
+            self._next, self._timer = AttemptWrite(), self._loop.call_later(LINE_DELAY_S, self._write_lazily)
+        return self._next
+
+    def _write_lazily(self) -> None:
+        self._timer = None
+        if self._held.is_current and not self._held.last_write:
+            self.write(AttemptWrite(is_lazy=True))
+
+    def note(self, entry: task_pb2.JournalEntry) -> None:
+        """Add a log line, or a record of a model call or of inputs, without waiting for it."""
+        entry.attempt, write = self.assignment.attempt, self._with_next_write()
+        (write.steps if entry.kind == "call" else write.lines).append(entry.SerializeToString())
+
+    def drop_signals(self, ids: Iterable[str]) -> None:
+        """Tell the owner that the entries so far have consumed some signals."""
+        self._with_next_write().consumed.extend(ids)
+
+    def _entries(self, entries: Iterable[JournalEntry]) -> AttemptWrite:
+        write, attempt = AttemptWrite(), self.assignment.attempt
+        for entry in entries:
+            if entry.kind in ("output", "retraction"):
+                write.outputs.add(kind=entry.kind, key=entry.key, value=entry.value)
+            else:
+                write.steps.append(task_pb2.JournalEntry(attempt=attempt, **vars(entry)).SerializeToString())
+        return write
+
+    def append(self, entries: Iterable[JournalEntry], *, is_lazy: bool = False) -> asyncio.Future[None] | None:
+        """Add entries atomically. Return what to await if they include a step, or if too much is unstored."""
+        write = self._entries(entries)
+        write.is_lazy = (is_lazy or not write.steps) and self._held.unacked_bytes < UNACKED_BYTES_MAX
+        is_awaited, number = not write.is_lazy, self.write(write)
+        return self.until_stored(number) if is_awaited else None
+
+    def commit_write(self, changes: Changes, entries: Iterable[JournalEntry] = ()) -> AttemptWrite:
+        """Return the write that commits a handler's changes. A key that it read must still have that version."""
+        write, reads = self._entries(entries), self._reads | self._older_reads
+        write.changes.SetInParent()
+        if changes.writes or changes.logs:
+            mutations = []
+            for key, value in changes.writes.items():
+                mutation = Mutation(key=key, delete=True) if value is None else Mutation(key=key, put=value.encode())
+                if key in reads:
+                    mutation.expected_version = reads[key].version
+                mutations.append(mutation)
+            write.changes.mutations.extend(add_logs(mutations, changes))
+        if changes.taken or changes.schedules or changes.children:
+            schedules = {name: bytes.fromhex(text or "") for name, text in changes.schedules.items()}
+            children = map(self._child, changes.children.values())
+            write.changes.MergeFrom(TurnChanges(taken=changes.taken, schedules=schedules, children=children))
+        return write
+
+    def forget_reads(self, *, has_committed: bool) -> None:
+        """Make later reads see current state. Until a commit, that still requires the versions that were read first."""
+        self._reads, self._older_reads = {}, {} if has_committed else self._reads | self._older_reads
+
+    # Requests
+
+    async def ask(self, request: AttemptRequest) -> AttemptReply:
+        """Return the owner's reply. Raises the error in it, or TaskCancelled."""
+        request.number = number = next(self._numbers)
+        future = self._replies[number] = self._future()
+        self._holder.request(self._held, request)
+        try:
+            reply: AttemptReply = await future
+        except asyncio.CancelledError:
+            self._holder.request(self._held, AttemptRequest(number=number, is_withdrawn=True))
+            raise
+        finally:
+            del self._replies[number]
+        if reply.HasField("error"):
+            raise error_of_detail(reply.error)
+        return reply
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a step may start at once."""
+        return self._holder.is_confirmed(self._held)
+
+    async def confirm(self) -> None:
+        """Return once a step may start. Raises TaskCancelled."""
+        # An answer to something that was sent after this call is as recent as any can be, however slow the owner is.
+        asked_s, held = self._clock.monotonic(), self._held
+        while not self.is_confirmed and not (held.confirmed_s >= asked_s and self._holder.has_lease(held)):
+            self._confirmations.append(future := self._future())
+            if held.stream:
+                self._holder.ping(held.stream)
+            await future
+
+    async def _send(self, request: ReadRequest | ScanRequest) -> Any:
+        if isinstance(request, ReadRequest):
+            return (await self.ask(AttemptRequest(read=request))).read
+        return (await self.ask(AttemptRequest(scan=request))).scan
+
+    async def read_state(self, key: str) -> str | None:
+        """Answer a `ReadState`."""
+        if key not in self._reads:
+            items = (await self._send(ReadRequest(keys=[key]))).items
+            # Concurrent reads must all return the version that the commit checks.
+            self._reads.setdefault(key, items[0] if items else Item())
+        item = self._reads[key]
+        return item.value.decode(errors="surrogateescape") if item.version else None
+
+    async def read_log(self, request: ReadLog) -> str | None:
+        """Answer a `ReadLog`."""
+        return await read_log(self._send, request, self._reads)
+
+    async def read_keys(self, prefix: str) -> str:
+        """Answer a `ReadKeys`."""
+        return await read_keys(self._send, prefix, self._reads)
+
+    async def schedule_rates(self) -> str:
+        """Answer a `ListSchedules`."""
+        if SCHEDULE_PREFIX not in self._reads:
+            page = await self._send(ScanRequest(prefix=SCHEDULE_PREFIX, limit=SCAN_ITEMS_MAX))
+            rates = {item.key.removeprefix(SCHEDULE_PREFIX): runs_per_minute(item.value) for item in page.items}
+            self._reads.setdefault(SCHEDULE_PREFIX, Item(value=json.dumps(rates).encode()))
+        return self._reads[SCHEDULE_PREFIX].value.decode()
+
+    async def read_journal(self, cursor: str) -> tuple[list[JournalEntry], str]:
+        """Answer a `ReadJournal`. The cursor counts the steps and then the outputs."""
+        steps, total, done = self.assignment.steps, self.assignment.steps + self.assignment.outputs, int(cursor or 0)
+        page: list[bytes] = self.assignment.journal[:]
+        if not page and done < steps:
+            page = (await self.ask(AttemptRequest(steps_after=done))).entries[: steps - done]
+        elif not page and done < total:
+            page = (await self.ask(AttemptRequest(outputs_after=done - steps))).entries[: total - done]
+        entries = [
+            JournalEntry(
+                cast(Any, each.kind), each.key, each.name, each.value, each.started_unix_ms, each.finished_unix_ms
+            )
+            for each in map(task_pb2.JournalEntry.FromString, page)
+            if each.kind != "call"
+        ]
+        return entries, str(done + len(page)) if page and done + len(page) < total else ""
+
+    async def take_pending(self, request: TakePending) -> list[tuple[str, str]]:
+        """Answer a `TakePending`."""
+        reply = await self.ask(AttemptRequest(take=TakeRequest(**vars(request))))
+        return [(each.id, each.arguments) for each in reply.tasks]
+
+    async def send_signal(self, task_id: str, signal: Signal) -> None:
+        """Serve a `SendSignal`."""
+        sent = task_pb2.SignalTaskRequest(id=task_id, signal=task_pb2.TaskSignal(**vars(signal)))
+        await self.ask(AttemptRequest(signal=sent))
+
+    @staticmethod
+    def _child(submission: Submission) -> ChildRequest:
+        fields = {
+            name: value for name, value in vars(submission).items() if name not in ("shares_deadline", "is_detached")
+        }
+        return ChildRequest(submission=task_pb2.TaskSubmission(**fields), is_detached=submission.is_detached)
+
+    async def submit(self, submission: Submission, *, is_check: bool = False) -> str:
+        """Serve a `Submit` or a `CheckSubmission`."""
+        child, now_ms = (request := self._child(submission)).submission, self._clock.wall_ms()
+        child.is_check = is_check
+        if submission.shares_deadline and (deadline_ms := self.assignment.deadline_unix_ms):
+            left_s = max((deadline_ms - now_ms) / 1000, child.delay_s + 0.001)
+            child.deadline_s = min(child.deadline_s or left_s, left_s)
+        try:
+            return (await self.ask(AttemptRequest(child=request))).tasks[0].id
+        except WouldMissDeadline:
+            self._note_late_child(now_ms + 1000 * child.deadline_s)
+            raise
+
+    async def outcome(self, task_id: str) -> task_pb2.Task:
+        """Wait for a task to end. Raises TaskNotFound or WaitCycle."""
+        (task,) = (await self.ask(AttemptRequest(result_of=task_id))).tasks
+        if task.state == task_pb2.TASK_STATE_EXPIRED:
+            self._note_late_child(task.expires_unix_ms)
+        kind, _, members = task.error.partition(": ")
+        if (
+            task.state == task_pb2.TASK_STATE_FAILED
+            and kind == WaitCycle.__name__
+            and self.assignment.task_id in members
+        ):
+            raise WaitCycle(members)  # A retry of this member would only keep its user's line blocked.
+        return task
+
+    def _note_late_child(self, expires_ms: float) -> None:
+        self.has_late_child |= 0 < self.assignment.deadline_unix_ms <= expires_ms + DEADLINE_SLACK_MS
+
+
+def _resolve(future: asyncio.Future[Any], value: object) -> None:
+    if not future.done():
+        future.set_result(value)

@@ -1,0 +1,117 @@
+"""Who gets the slots of one pool of an instance. Pure.
+
+The instance alone decides. While slots are free, it accepts what dispatchers offer. When the pool is full, they announce
+their demand, and each freed slot is *granted* to the most urgent, at random in proportion to the users who wait. That
+dispatcher then chooses the task. This is Sparrow's late binding (Ousterhout et al. 2013).
+
+A grant lasts as long as its demand, and a demand expires unless it is renewed, so a frozen dispatcher keeps no slot. A
+demand that is past its SLA gets one slot in ten ahead of any class but P0.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable
+from random import Random
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.dispatch_pb2 import PoolDemand
+
+DEMAND_S = 1.5
+"""Three times the period of the renewals."""
+AGEING_GRANTS = 9
+SHARED_S = 600.0
+
+
+class Slots:
+    """Dispatchers are named by any hashable. Call `grant` after any change."""
+
+    def __init__(self, rng: Random) -> None:
+        self.slots = 0
+        """0 while the pool takes no tasks."""
+        self.spare: int | None = None
+        """How many more tasks the instance's quotas allow, if they limit that."""
+        self.busy = 0
+        """It exceeds `slots` when waiting attempts, which give up theirs, continue."""
+        self._rng = rng
+        self._reserved = self._ordinary = self._passed_over = 0
+        self._demands: dict[Hashable, tuple[PoolDemand, float]] = {}
+        self._granted = Counter[Hashable]()
+        self._users = [("", -SHARED_S * 2)] * 2
+        """The last two users whose tasks it accepted, and when."""
+
+    @property
+    def has_demand(self) -> bool:
+        """Whether any dispatcher waits for a slot."""
+        return bool(self._demands)
+
+    def free_for(self, dispatcher: Hashable) -> tuple[int, int]:
+        """Return how many tasks of a dispatcher it would accept, and how many that are not P0."""
+        free = self.slots - self.busy if self.spare is None else min(self.slots - self.busy, self.spare)
+        unreserved = self.slots - self._reserved - self._ordinary
+        for other, count in self._granted.items():
+            if other != dispatcher:
+                free -= count
+                unreserved -= count if self._demands[other][0].priority != P0 else 0
+        return max(0, free), max(0, min(free, unreserved))
+
+    def is_shared(self, now_s: float) -> bool:
+        """Return whether it has run tasks of several users lately."""
+        return now_s < self._users[0][1] + SHARED_S
+
+    def accept(self, dispatcher: Hashable, priority: int, user: str, now_s: float) -> bool:
+        """Occupy a slot for an offered task, or return False."""
+        if not self.free_for(dispatcher)[priority != P0]:
+            return False
+        if self._granted[dispatcher]:
+            self._granted[dispatcher] -= 1
+        self._users = [self._users[self._users[1][0] != user], (user, now_s)]
+        self.occupy(priority, 1)
+        return True
+
+    def occupy(self, priority: int, change: int) -> None:
+        """Count an attempt that takes a slot without asking, or with -1 one that gives its slot up."""
+        self.busy += change
+        self._ordinary += change if priority != P0 else 0
+
+    def set_demand(self, dispatcher: Hashable, demand: PoolDemand, now_s: float) -> None:
+        """Replace a dispatcher's demand. Its grants go back if it is less urgent now, or needs fewer."""
+        old, granted = self._demands.get(dispatcher), self._granted[dispatcher]
+        self._reserved = demand.reserved_slots
+        self.drop(dispatcher)
+        if demand.priority and demand.tasks:
+            self._demands[dispatcher] = demand, now_s
+            self._granted[dispatcher] = min(granted, demand.tasks) if old and old[0].priority >= demand.priority else 0
+
+    def drop(self, dispatcher: Hashable) -> None:
+        """Forget a dispatcher's demand and grants."""
+        self._demands.pop(dispatcher, None)
+        self._granted.pop(dispatcher, None)
+
+    def grant(self, now_s: float) -> list[Hashable]:
+        """Give the free slots to those who wait, and return who got any."""
+        for dispatcher in [each for each, (_, heard_s) in self._demands.items() if now_s >= heard_s + DEMAND_S]:
+            self.drop(dispatcher)
+        chosen: list[Hashable] = []
+        while self._demands:
+            free = self.free_for(None)
+            wanted = {
+                each: demand
+                for each, (demand, _) in self._demands.items()
+                if free[demand.priority != P0] and self._granted[each] < demand.tasks
+            }
+            if not wanted:
+                break
+            chosen.append(dispatcher := self._choose(wanted))
+            self._granted[dispatcher] += 1
+        return chosen
+
+    def _choose(self, wanted: dict[Hashable, PoolDemand]) -> Hashable:
+        first = min(each.priority for each in wanted.values())
+        rivals = [name for name, each in wanted.items() if each.priority == first]
+        if first != P0 and (
+            overdue := [name for name, each in wanted.items() if each.priority > first and each.is_overdue]
+        ):
+            self._passed_over = (self._passed_over + 1) % (AGEING_GRANTS + 1)
+            rivals = rivals if self._passed_over else overdue
+        return self._rng.choices(rivals, [max(wanted[each].users, 0.01) for each in rivals])[0]

@@ -1,0 +1,119 @@
+"""Validate a submission, and turn it into a task record. Pure. `ArgumentChecker` has checked the rest."""
+
+from __future__ import annotations
+
+from copy import copy
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.common.model import check_key
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.options import DAY_S
+from coordinator.features.tasks import model
+from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
+from coordinator.features.tasks.settings import TaskSettings
+
+DURATION_S_MAX = 366 * DAY_S
+METADATA_BYTES_MAX = 32 << 10
+CHILD_SHARES, AWAITED_SIGNAL_SHARES = 3, 4
+"""What lets a full user's tasks finish has this many times tasks.user_bytes_max, or they could never make room."""
+_LIMITS = {"delay_s": DURATION_S_MAX, "deadline_s": DURATION_S_MAX, "timeout_s": DURATION_S_MAX, "attempts_max": 1000}
+
+
+def admit(
+    submission: task_pb2.TaskSubmission,
+    catalog: catalog_pb2.Catalog,
+    settings: TaskSettings,
+    now_ms: int,
+) -> task_pb2.Task:
+    """Return the waiting task for a submission. Raises InvalidRequest or one of its subclasses."""
+    definition = submitted_definition(submission, catalog)
+    _check_options(submission, definition)
+    position = None
+    if submission.HasField("pipeline"):
+        position = submission.pipeline
+    elif submission.name in catalog.pipelines:
+        position = task_pb2.PipelinePosition(
+            definition=catalog.pipelines[submission.name],
+            attempts_max=submission.attempts_max,
+            timeout_s=submission.timeout_s,
+        )
+    inherited = (position.definition.priority if position else None) or definition.priority
+    priority = max(submission.priority or inherited or model.DEFAULT_PRIORITY, submission.priority_max)
+    if priority not in model.CLASSES:
+        raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
+    lifetime_s = submission.deadline_s or submission.delay_s + model.CLASSES[priority].ttl_s
+    return task_pb2.Task(
+        id=submission.id,
+        name=definition.name,
+        user=submission.user,
+        pool=definition.pool,
+        priority=priority,
+        priority_max=submission.priority_max,
+        state=task_pb2.TASK_STATE_WAITING,
+        arguments=submission.arguments or "{}",
+        attempts_max=submission.attempts_max or definition.attempts_max or settings.attempts_max,
+        timeout_s=submission.timeout_s or definition.timeout_s or settings.timeout_s,
+        serial=definition.serial,
+        submitted_unix_ms=now_ms,
+        run_unix_ms=now_ms,
+        caller_id=submission.caller_id,
+        due_unix_ms=now_ms + round(submission.delay_s * 1000),
+        expires_unix_ms=now_ms + round(lifetime_s * 1000),
+        has_deadline=submission.deadline_s > 0,
+        trace_context=submission.trace_context or None,
+        parent_id=submission.parent_id,
+        pipeline=position,
+        schedule=submission.schedule,
+    )
+
+
+def submitted_definition(
+    submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog
+) -> catalog_pb2.TaskDefinition:
+    """Return the definition that a submission must satisfy. Raises UnknownTask, except for a committed child."""
+    if not submission.is_committed:
+        return model.find_definition(catalog, submission.name)
+    try:
+        definition = copy(model.find_definition(catalog, submission.name))
+    except UnknownTask:  # If a rollback brings it back, it may be serial.
+        definition = catalog_pb2.TaskDefinition(name=submission.name, pool=model.DEFAULT_POOL, serial=True)
+    definition.arguments_schema, definition.serial = "", definition.serial and bool(submission.user)
+    return definition
+
+
+def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog) -> bool:
+    """Return whether a submission interrupts its user's running task. A pipeline item never does."""
+    if submission.name not in catalog.tasks or submission.HasField("pipeline"):
+        return False
+    return (submission.on_busy or catalog.tasks[submission.name].on_busy) == catalog_pb2.ON_BUSY_INTERRUPT
+
+
+def check_instance(name: str, pool: str, catalog: catalog_pb2.Catalog, settings: TaskSettings) -> None:
+    """Raise Forbidden if a stateless instance of `pool` would reach other users by starting a task or pipeline."""
+    if name in catalog.pipelines:
+        require_cross_user_caller(name, stages_of(catalog.pipelines[name], catalog.tasks), settings.pool(pool))
+    elif name in catalog.tasks:
+        require_cross_user_caller(name, [catalog.tasks[name]], settings.pool(pool))
+
+
+def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.TaskDefinition) -> None:
+    for name, limit in _LIMITS.items():
+        if not 0 <= (value := getattr(submission, name)) <= limit:
+            raise InvalidRequest(f"{name} is {value:g}; use 0 to {limit}")
+    if 0 < submission.deadline_s <= submission.delay_s:
+        raise InvalidRequest(f"deadline_s is {submission.deadline_s:g}; use more than delay_s ({submission.delay_s:g})")
+    size_bytes = submission.ByteSize() - submission.pipeline.ByteSize() - len(submission.arguments.encode())
+    if size_bytes > METADATA_BYTES_MAX + 1024 * submission.is_committed:
+        raise PayloadTooLarge(f"the idempotency key and trace context exceed {METADATA_BYTES_MAX} bytes; shorten them")
+    if submission.on_busy not in catalog_pb2.OnBusy.values():
+        raise InvalidRequest(f"invalid on_busy {submission.on_busy}; use {' or '.join(model.ON_BUSY)}")
+    is_plain_serial = definition.serial and definition.name == submission.name
+    if submission.on_busy == catalog_pb2.ON_BUSY_INTERRUPT and not is_plain_serial:
+        raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
+    if submission.user.startswith(SYSTEM_PREFIX):
+        raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
+    if submission.user:
+        check_key(submission.user, "user")
+    elif definition.serial:
+        raise InvalidRequest(f"task {definition.name} runs serially per user; submit it with a user")

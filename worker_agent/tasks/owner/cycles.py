@@ -1,0 +1,69 @@
+"""Find cycles of waits among tasks.
+
+A task waits for the tasks whose results it awaits, a serial task for the head of its line, and a forwarded pipeline
+stage for the next one. For a wait that lasts, the task's owner follows these edges through all owners. They answer at
+different times, so a cycle counts only if a second reading shows it again. All owners choose the same wait to fail.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+from coordinator.api.v1.dispatch_pb2 import TaskStatus
+
+
+def find_cycle(graph: Mapping[str, TaskStatus], waiter: str, awaited: str) -> list[TaskStatus]:
+    """Return a shortest cycle through a wait, starting with the waiter, or [] if there is none."""
+    if waiter not in graph or awaited not in graph[waiter].waits_for:
+        return []
+    paths, queue = {awaited: [waiter]}, deque([awaited])
+    while queue and waiter not in paths:
+        task_id = queue.popleft()
+        for successor in graph[task_id].waits_for if task_id in graph else ():
+            if successor not in paths:
+                paths[successor] = [*paths[task_id], task_id]
+                queue.append(successor)
+    return [graph[task_id] for task_id in paths.get(waiter, ())]
+
+
+def from_victim(cycle: list[TaskStatus]) -> list[TaskStatus]:
+    """Return a cycle starting with the task whose wait must fail.
+
+    That is preferably the wait for a task that cannot start, because its waiter can then withdraw that task.
+    """
+    rotations = [cycle[at:] + cycle[:at] for at, each in enumerate(cycle) if each.attempt]
+    return min(rotations, key=lambda each: (blocked_task(each) is None, each[0].id))
+
+
+def is_confirmed(cycle: list[TaskStatus], graph: Mapping[str, TaskStatus]) -> bool:
+    """Return whether a later reading shows the same cycle."""
+    return all(
+        (now := graph.get(each.id)) and now.attempt == each.attempt and successor.id in now.waits_for
+        for each, successor in zip(cycle, cycle[1:] + cycle[:1], strict=True)
+    )
+
+
+def blocked_task(cycle: list[TaskStatus]) -> TaskStatus | None:
+    """Return the task that a cycle's first awaits, or its current pipeline stage, if it waits in its user's line."""
+    first = next(each for each in cycle[1:] + cycle if each.attempt or each.is_in_line)
+    return first if first.is_in_line else None
+
+
+def describe_cycle(cycle: list[TaskStatus]) -> str:
+    """Name the members of a cycle in order."""
+    links = (f"{each.name} ({each.id}) {'is in line behind' if each.is_in_line else 'waits for'}" for each in cycle)
+    return f"{' '.join(links)} {cycle[0].name}; remove one of these waits, for example with ctx.submit"
+
+
+async def explore(
+    read: Callable[[Iterable[str]], Awaitable[dict[str, TaskStatus]]], roots: Iterable[str]
+) -> dict[str, TaskStatus]:
+    """Return some tasks and all that they wait for, by task id."""
+    graph: dict[str, TaskStatus] = {}
+    seen, unread = set[str](), set(roots)
+    while unread:
+        seen |= unread
+        graph |= (found := await read(unread))
+        unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
+    return graph

@@ -1,0 +1,205 @@
+"""The lifecycle of one task record. Pure. Every change of state is checked against `TRANSITIONS`.
+
+Only failures since the last commit point count towards `attempts_max`, and not a crash that hits a handler while it
+waits.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from collections.abc import Collection
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptUsage
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.runtime.backoff import backoff_s
+from coordinator.features.tasks.model import (
+    CLASSES,
+    ERROR_CHARS_MAX,
+    NEVER_MS,
+    REPLAYABLE_STATES,
+    RETRIED_OUTCOMES,
+    state_name,
+)
+from coordinator.features.tasks.settings import TaskSettings
+from coordinator.features.tasks.waits import WAIT_S_MAX
+
+WAITING = task_pb2.TASK_STATE_WAITING
+RUNNING = task_pb2.TASK_STATE_RUNNING
+SUCCEEDED = task_pb2.TASK_STATE_SUCCEEDED
+FAILED = task_pb2.TASK_STATE_FAILED
+CANCELLED = task_pb2.TASK_STATE_CANCELLED
+EXPIRED = task_pb2.TASK_STATE_EXPIRED
+FORWARDED = task_pb2.TASK_STATE_FORWARDED
+TAKEN = task_pb2.TASK_STATE_TAKEN
+TRANSITIONS = {
+    WAITING: {RUNNING, TAKEN, FAILED, CANCELLED, EXPIRED},
+    TAKEN: {WAITING, SUCCEEDED, FAILED, CANCELLED, EXPIRED},
+    RUNNING: {WAITING, SUCCEEDED, FORWARDED, FAILED, CANCELLED, EXPIRED},
+    FAILED: {WAITING},  # An operator replays a dead letter.
+    EXPIRED: {WAITING},
+}
+ATTEMPTS_KEPT = 10
+SIGNAL_IDS_KEPT = 16
+CANCEL_REASON = "a caller cancelled it"
+CRASH_LOOP_MS = 3_600_000
+"""ATTEMPTS_KEPT idle crashes in a row within this time are one failure: a program of the task may be the cause."""
+_CRASHES = {task_pb2.ATTEMPT_OUTCOME_LOST, task_pb2.ATTEMPT_OUTCOME_CRASHED}
+
+
+def move(task: Task, state: task_pb2.TaskState.ValueType) -> None:
+    """Change a task's state."""
+    if state not in TRANSITIONS.get(task.state, ()):
+        raise AssertionError(f"task {task.id}: invalid transition from {state_name(task.state)} to {state_name(state)}")
+    task.state = state
+
+
+def finish(row: TaskRow, state: task_pb2.TaskState.ValueType, now_ms: int, error: str = "") -> None:
+    """Move a task to a final state."""
+    move(task := row.task, state)
+    task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
+    task.ClearField("wait")
+    if task.signals and state not in REPLAYABLE_STATES and state != FORWARDED:
+        drop_signals(row, [each.id for each in task.signals])
+
+
+def drop_signals(row: TaskRow, ids: Collection[str]) -> None:
+    """Remove those of a task's pending signals that have one of the ids."""
+    dropped = [index for index, each in enumerate(row.task.signals) if each.id in ids]
+    row.signal_ids.extend(row.task.signals[index].id for index in dropped)
+    del row.signal_ids[:-SIGNAL_IDS_KEPT]
+    for index in reversed(dropped):
+        del row.task.signals[index]
+
+
+def start_attempt(task: Task, instance_id: str, incarnation: str, due_ms: int, now_ms: int) -> None:
+    """Claim a waiting task for an instance."""
+    move(task, RUNNING)
+    task.ClearField("wait")
+    number = task.attempts[-1].number + 1 if task.attempts else 1
+    task.latency_origin_unix_ms = task.latency_origin_unix_ms or due_ms
+    del task.attempts[: 1 - ATTEMPTS_KEPT]
+    task.attempts.add(number=number, instance_id=instance_id, incarnation=incarnation, started_unix_ms=now_ms)
+
+
+def note_usage(task: Task, usage: AttemptUsage) -> None:
+    """Record the model calls of the running attempt so far."""
+    attempt = task.attempts[-1]
+    task.tokens += usage.tokens - attempt.tokens
+    task.output_tokens += usage.output_tokens - attempt.output_tokens
+    attempt.tokens, attempt.output_tokens = usage.tokens, usage.output_tokens
+    attempt.cost_usd, attempt.unpriced_calls = usage.cost_usd, usage.unpriced_calls
+
+
+def end_attempt(
+    row: TaskRow, result: AttemptResult, now_ms: int, settings: TaskSettings, rng: random.Random, *, backs_off: bool
+) -> None:
+    """Record the end of the running attempt, and finish or requeue the task."""
+    task, outcome = row.task, result.outcome
+    attempt = task.attempts[-1]
+    attempt.finished_unix_ms, attempt.outcome = now_ms, outcome
+    row.ClearField("interruption")
+    if outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+        task.result, attempt.is_idle = result.result, False
+        task.unused_steps.extend(result.unused_steps)
+        has_next = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
+        finish(row, FORWARDED if has_next else SUCCEEDED, now_ms)
+        return
+    attempt.error = result.error[:ERROR_CHARS_MAX]
+    attempt.is_rate_limited = result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL
+    attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
+    task.isolate |= result.isolate or outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
+    task.failures += (is_failure := _is_failure(task))
+    if outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
+        task.interruptions += 1
+        task.restarts += not result.steps_aside
+    if task.cancel_requested:
+        finish(row, CANCELLED, now_ms, CANCEL_REASON)
+    elif task.has_deadline and now_ms >= task.expires_unix_ms:
+        finish(row, EXPIRED, now_ms, "the deadline passed while it was running")
+    elif task.has_deadline and result.is_child_late:
+        finish(row, EXPIRED, now_ms, f"a child could not finish before the deadline: {attempt.error}")
+    elif outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
+        finish(row, FAILED, now_ms, attempt.error)
+    elif result.retry_after_s > WAIT_S_MAX:
+        finish(row, FAILED, now_ms, f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
+    elif outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
+        _suspend(task, result.wait, now_ms)
+    else:
+        delay_s = max(0, result.retry_after_s)
+        if not delay_s and is_failure and backs_off:
+            delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
+        move(task, WAITING)
+        task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
+        if not task.has_deadline:  # The time to live limits only the time for which it is due but does not run.
+            task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
+
+
+def _is_failure(task: Task) -> bool:
+    last = task.attempts[-1]
+    is_loop = last.number % ATTEMPTS_KEPT == 0 and all(
+        each.is_idle and last.finished_unix_ms - each.started_unix_ms < CRASH_LOOP_MS for each in task.attempts
+    )
+    last.is_idle = last.is_idle and last.outcome in _CRASHES and not is_loop
+    return not last.is_idle and (last.outcome in RETRIED_OUTCOMES or last.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED)
+
+
+def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
+    move(task, WAITING)
+    task.due_unix_ms = now_ms
+    if not task.has_deadline:
+        task.expires_unix_ms = NEVER_MS
+    # A signal may have arrived while the handler was leaving.
+    if (wait.until_unix_ms or wait.children) and not any(each.name in wait.signals for each in task.signals):
+        task.wait.CopyFrom(wait)
+        task.due_unix_ms = max(now_ms, wait.until_unix_ms or NEVER_MS)
+
+
+def wake(task: Task, now_ms: int) -> None:
+    """End a suspended task's wait. Waking one too early only costs a replay."""
+    task.ClearField("wait")
+    task.due_unix_ms = min(task.due_unix_ms, now_ms)
+    task.latency_origin_unix_ms += max(0, task.due_unix_ms - task.attempts[-1].finished_unix_ms)
+
+
+def replay(task: Task, now_ms: int) -> None:
+    """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
+    move(task, WAITING)
+    task.failures = task.finished_unix_ms = task.started_unix_ms = task.latency_origin_unix_ms = 0
+    task.has_deadline = task.cancel_requested = task.has_output = False
+    task.error = task.taker_id = ""
+    task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
+    task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
+
+
+def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
+    """Return the submission, without its id, that continues a forwarded pipeline item."""
+    position = task_pb2.PipelinePosition()
+    position.CopyFrom(task.pipeline)
+    position.stage, position.instance_pool = position.stage + 1, ""
+    stage, result = position.definition.stages[position.stage], task.result or "null"
+    return task_pb2.TaskSubmission(
+        name=stage.task,
+        arguments=f"{{{json.dumps(stage.parameter)}:{result}}}" if stage.parameter else result,
+        user=task.user,
+        priority=task.priority,
+        priority_max=task.priority_max,
+        deadline_s=time_left_s(task, now_ms) if task.has_deadline else 0,
+        idempotency_key=f"{task.id}/{task.sequence}",
+        trace_context=task.trace_context,
+        parent_id=task.id,
+        caller_id=task.caller_id,
+        attempts_max=position.attempts_max,
+        timeout_s=position.timeout_s,
+        pipeline=position,
+        schedule=task.schedule,
+        is_committed=True,
+    )
+
+
+def time_left_s(task: Task, now_ms: int) -> float:
+    """Return the time until a task's deadline, which is never 0."""
+    return max(1, task.expires_unix_ms - now_ms) / 1000

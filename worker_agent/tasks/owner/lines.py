@@ -1,0 +1,195 @@
+"""Serial order, and the messages that arrive during a turn: which ones it takes, and which interrupt it. Pure.
+
+A serial task joins its line when it is due, and stays at the head through its retries. It leaves when it ends, when it
+is suspended at a commit point, or when it steps aside for a newer message.
+
+A *message* is a serial task that has not started, behind a running task of the same name. Taking it only reserves it:
+it becomes TAKEN and keeps its place. The taker's commit makes it part of that turn for good. If the taker leaves the
+line without that, the message is given back.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TakeRequest
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.features.blobs.reference import split_reference
+from coordinator.features.tasks.model import CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.rows import RELATIVES, Home, log_prefix
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.owner.attempts import Attempt
+
+SEARCHED_MAX = 1_000
+"""How far into a line one request looks."""
+PAGE_BYTES = 256 << 10
+"""A reply takes no further messages once their arguments have this size."""
+PAGE_BLOB_BYTES = 64 << 20
+"""The same for large arguments, which the handler downloads."""
+OFFSET_MAX = 1 << 29
+
+
+class LiveTask(Entry):
+    """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
+
+    __slots__ = ("attempt", "home", "is_suspended", "line")
+
+    def __init__(self, task: Task, home: Home) -> None:
+        super().__init__(task, home.owner)
+        self.home = home
+        self.line: Line | None = None
+        self.attempt: Attempt | None = None
+        self.is_suspended = task.HasField("wait")
+
+
+class Line:
+    """One user's serial tasks that must run one at a time."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.tasks: OrderedDict[LiveTask, None] = OrderedDict()
+        self.names = Counter[str]()
+        self.reserved: dict[LiveTask, None] = {}
+        """The messages that the head has taken and not committed."""
+        self.held_until_ms = 0
+        """When the head's last deliberate wait ends. The others' time to live counts from then."""
+
+    @property
+    def head(self) -> LiveTask:
+        """The task that may run."""
+        return next(iter(self.tasks))
+
+
+def line_name(entry: LiveTask) -> str:
+    """Return the line of a task that is about to join one.
+
+    Each pool has its own, and so does each stage of a pipeline, or back pressure could deadlock. After a deployment has
+    moved a name to another pool, new tasks follow the earlier ones.
+    """
+    name = entry.stage or entry.pool
+    for line in entry.home.lines.values() if not entry.stage else ():
+        if line.name != name and "/" not in line.name and line.names[entry.name]:
+            return line.name
+    return name
+
+
+def join(entry: LiveTask, name: str) -> None:
+    """Add a task to the end of a line."""
+    if (line := entry.home.lines.get(name)) is None:
+        line = entry.home.lines[name] = Line(name)
+    entry.line, line.tasks[entry] = line, None
+    line.names[entry.name] += 1
+
+
+def leave(entry: LiveTask, outputs: int = 0) -> None:
+    """Take a task out of its line, if it is in one, and let the next one go ahead. `outputs` is its output's length."""
+    if (line := entry.line) is None:
+        return
+    was_head, entry.line = line.head is entry, None
+    del line.tasks[entry]
+    line.names[entry.name] -= 1
+    line.reserved.pop(entry, None)
+    if not line.tasks:
+        del entry.home.lines[line.name]
+    elif was_head:
+        reserved, line.reserved = line.reserved, {}
+        for message in reserved:
+            _give_back(message, outputs)
+        if line.tasks and line.head.phase is Phase.SERIAL:
+            entry.home.owner.release(line.head)
+
+
+def _give_back(message: LiveTask, taker_outputs: int) -> None:
+    home, owner = message.home, message.home.owner
+    task, now_ms = (row := owner.row_of(message)).task, owner.clock.wall_ms()
+    lifecycle.move(task, lifecycle.WAITING)
+    home.owner.notify(home, task.taker_id)
+    task.taker_id = ""
+    if taker_outputs:  # Its readers have seen the taker's output. One more position retracts that.
+        task.output_offset = min(task.output_offset + taker_outputs + 1, OFFSET_MAX)
+    if task.cancel_requested:
+        lifecycle.finish(row, lifecycle.CANCELLED, now_ms, lifecycle.CANCEL_REASON)
+    elif not task.has_deadline:
+        task.expires_unix_ms = max(task.expires_unix_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000))
+    owner.place(home, row)
+    owner.notify(home, task.id)
+
+
+def take(taker: LiveTask, taker_task: Task, request: TakeRequest) -> list[Task]:
+    """Reserve messages for a running task, and return their ids and arguments in order."""
+    # Each item of a pipeline needs a result of its own for the next stage.
+    if (line := taker.line) is None or taker.stage:
+        return []
+    home, owner, taken = taker.home, taker.home.owner, list[Task]()
+    recorded, known, room = set(request.recorded_ids), set(request.known_ids), min(request.room, TAKEN_MAX)
+    size_bytes = blob_bytes = 0
+    for entry in list(islice(line.tasks, 1, SEARCHED_MAX)):
+        has_room = room and size_bytes < PAGE_BYTES and blob_bytes < PAGE_BLOB_BYTES
+        if entry.name != taker.name or entry.has_run or entry.id in known or not (has_room or entry.id in recorded):
+            continue
+        if not _may_take(taker_task, (row := owner.row_of(entry)).task) or len(taken) == TAKEN_MAX:
+            room = 0  # Later messages must not overtake it.
+            continue
+        room -= entry.id not in recorded
+        if entry.phase is not Phase.TAKEN:
+            lifecycle.move(row.task, lifecycle.TAKEN)
+            row.task.taker_id, row.task.error = taker.id, ""
+            line.reserved[entry] = None
+            owner.move(entry, Phase.TAKEN)
+            owner.dispatcher.pool(entry.pool).forecast.merging.add(entry.name)
+            owner.store(home, row)
+            owner.notify(home, entry.id)
+        taken.append(Task(id=entry.id, arguments=(arguments := home.arguments(row))))
+        size_bytes += len(arguments)
+        if large := split_reference(arguments):
+            blob_bytes += large[1].size_bytes
+    return taken
+
+
+def _may_take(taker: Task, message: Task) -> bool:
+    """A taken message ends with its taker, so its deadline holds only if the taker's comes first.
+
+    One that has signals needs a turn of its own to consume them.
+    """
+    ends_in_time = taker.has_deadline and taker.expires_unix_ms <= message.expires_unix_ms
+    return not message.attempts and not message.signals and (ends_in_time or not message.has_deadline)
+
+
+def merge(taker: LiveTask, taker_row: TaskRow, message_ids: list[str]) -> None:
+    """Make reserved messages part of a turn that is committing. From now on they only wait for its end."""
+    home, owner = taker.home, taker.home.owner
+    for entry in map(owner.entries.get, message_ids):
+        if entry and taker.line and entry in taker.line.reserved:
+            row = owner.row_of(entry)
+            owner.forget(entry)
+            owner.store(home, row)
+            home.put(log_prefix(taker_row) + RELATIVES + entry.id, b"taken")
+            taker_row.has_relatives = True
+
+
+def interrupt(message: LiveTask, message_task: Task) -> None:
+    """Ask the turn in progress to stop for a message that has just been submitted.
+
+    A turn that waits for a retry or a child is asked in its next attempt.
+    """
+    if message.line is None or (turn := message.line.head) is message:
+        return
+    owner = turn.home.owner
+    task = (row := owner.row_of(turn)).task
+    if turn.name != message.name or turn.id == message_task.caller_id:
+        return
+    if task.attempts and task.interruptions < INTERRUPTIONS_MAX:
+        row.interruption.message_id, row.interruption.may_take = message.id, _may_take(task, message_task)
+        if turn.attempt:
+            turn.attempt.notify(AttemptNotice(interruption=row.interruption))
+        elif task.HasField("wait"):
+            lifecycle.wake(task, owner.clock.wall_ms())
+            owner.place(turn.home, row)
+            return
+        owner.save(turn.home, row)

@@ -1,0 +1,875 @@
+"""The tasks of one shard: acceptance, their place in memory or on disk, timers, signals, cancellation and ends. Pure.
+
+Methods change memory and add rows to their home's batch. A method that raises CoordinatorError has changed nothing.
+The caller holds its answer back with `Home.later`, submits the batches, and reports each one to `Home.complete`.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import cast
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, Letter
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.schedule_pb2 import ScheduleStatus
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.api.v1.task_pb2 import Task, TaskSignal, TaskSubmission
+from coordinator.api.v1.user_pb2 import UserGeneration
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.errors import (
+    CorruptData,
+    Forbidden,
+    Overloaded,
+    QueueFull,
+    RefusalReason,
+    Refused,
+    TaskFinished,
+    TaskNotFound,
+    UserErased,
+)
+from coordinator.common.model.keys import JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX, TIMER_PREFIX
+from coordinator.features.auth.keys.grants import Grants
+from coordinator.features.schedules import status as schedule_status
+from coordinator.features.tasks import model
+from coordinator.features.tasks.waits import check_room
+from worker_agent.state.generation import being_erased
+from worker_agent.state.limits import Refusals, journal_bytes
+from worker_agent.state.writes import Accept, Overlay
+from worker_agent.storage.interface import Reader
+from worker_agent.tasks.dispatcher import deadlines
+from worker_agent.tasks.dispatcher.instances import Offer
+from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.owner import admission, letters, lifecycle, lines, queries, retention
+from worker_agent.tasks.owner.attempts import Attempt
+from worker_agent.tasks.owner.lines import LiveTask
+from worker_agent.tasks.owner.requests import Job, Recheck, VisitSchedule
+from worker_agent.tasks.owner.rows import (
+    ARGUMENTS,
+    LIVE,
+    PAGE_ROWS,
+    RELATIVES,
+    TASK,
+    TOTALS,
+    Batch,
+    Home,
+    index_key,
+    log_prefix,
+    token_of,
+)
+
+INLINE_CHARS = 512
+"""Longer arguments get a row of their own, because a running task's row is written with each step."""
+RESIDENT_MS = 300_000
+"""A task stays in memory through a retry's delay, or a wait under a deadline, of up to this length."""
+RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 3_600_000
+"""A suspended task asks about the tasks that it awaits whenever its wait has doubled."""
+TASK_OVERHEAD_BYTES = 256
+"""Charged besides the rows, for their keys and for memory."""
+WATCHERS_MAX = 100
+_NEW = "new"
+_INDEXES = {lifecycle.FAILED: "failed", lifecycle.EXPIRED: "expired", lifecycle.WAITING: "waiting"}
+_INDEXES |= {lifecycle.TAKEN: "waiting"}
+
+
+@dataclass
+class Context:
+    """What all owners of a worker share."""
+
+    dispatcher: Dispatcher
+    grants: Grants
+    state_settings: StateSettings
+    overlay: Overlay = field(default_factory=Overlay)
+    """The pending writes to users' state, including those of the State API."""
+    refusals: Refusals = field(default_factory=Refusals)
+    catalog: Catalog = field(default_factory=Catalog)
+    jobs: list[Job] = field(default_factory=list)
+    """Work that needs I/O."""
+    has_state_writes: bool = False
+    """A batch changes a user's state, so the turn must end before anything else writes."""
+    corrupt: dict[str, CorruptData] = field(default_factory=dict)
+    """The homes that cannot be read, on a shard's last copy."""
+
+
+class Owner:
+    """One tenure of a shard's primary. Exhaust `load` before any other call."""
+
+    def __init__(self, context: Context, first_hash: int, last_hash: int, reader: Callable[[], Reader]) -> None:
+        self.context = context
+        self.first_hash, self.last_hash = first_hash, last_hash
+        self.reader = reader
+        self.dispatcher = context.dispatcher
+        self.clock = context.dispatcher.clock
+        self.settings = context.dispatcher.settings
+        self.homes: dict[str, Home] = {}
+        self.entries: dict[str, LiveTask] = {}
+        self.attempts: dict[Attempt, None] = {}
+        self.batches: list[Batch] = []
+        """Not taken by the caller yet."""
+        self.gate = Home(JOURNAL_PREFIX, self)
+        """A home without rows, for answers that concern no other."""
+        self.is_loaded = self.is_closed = self.is_stalled = False
+        self.stored_bytes = 0
+        """The sum of `Home.stored_bytes`."""
+        self.on_over_budget: Callable[[], None] = lambda: None
+        self._homes_at: dict[int, list[Home]] = {}
+        self._rows: dict[str, TaskRow] = {}
+        """Those that this turn has read or written, so that each has one object."""
+        self._timers: list[tuple[float, int, LiveTask | Home]] = []
+        """A heap. Obsolete items are skipped."""
+        self._unarmed: list[LiveTask] = []
+        """Tasks that were queued in this turn. Most start in it too, and need no timer."""
+        self._parked: list[Entry] = []
+        self._telling: deque[tuple[Home, str]] = deque()
+        self._ticks = itertools.count()
+        self._sequence = 0
+
+    # Taking over and giving up
+
+    def load(self) -> Iterator[None]:
+        """Read the queued and running tasks, and each home's next timer. Yields between bounded pieces of work."""
+        queued: list[tuple[int, LiveTask]] = []
+        running: list[tuple[LiveTask, TaskRow]] = []
+        after = ""
+        while names := self.reader().users(after, 50):
+            for name in names:
+                if name not in self.context.corrupt and self.reader().keys(name, 1, JOURNAL_PREFIX):
+                    yield from self._load_home(self.home(name), queued, running)
+            after = names[-1]
+            yield
+        for entry, row in running:
+            self.move(entry, Phase.RUNNING)
+            Attempt.adopt(entry, row)
+        queued.sort(key=lambda item: item[0])
+        for count, (_, entry) in enumerate(queued, 1):
+            if entry.phase is None and self.entries.get(entry.id) is entry:
+                self._queue(entry)
+            if count % (5 * PAGE_ROWS) == 0:
+                yield
+        self.is_loaded = True
+
+    def _load_home(
+        self, home: Home, queued: list[tuple[int, LiveTask]], running: list[tuple[LiveTask, TaskRow]]
+    ) -> Iterator[None]:
+        if home.generation.is_erasing:
+            return
+        self._count_totals(home, 1)
+        retention.set_stored_bytes(home, home.read(lambda reader: journal_bytes(reader, home.name)))
+        serial: list[tuple[int, str, bool, LiveTask]] = []
+        after, now_ms = "", self.clock.wall_ms()
+        while page := home.scan(LIVE, after):
+            for _, value in page:
+                task = (row := TaskRow.FromString(value)).task
+                entry = self.entries[task.id] = LiveTask(task, home)
+                home.live_bytes += row.counted_bytes
+                self.note_sequence(row.place)
+                if task.state == lifecycle.RUNNING:
+                    running.append((entry, row))
+                elif task.state == lifecycle.WAITING:
+                    entry.pool = self._pool_of(task)
+                    if not task.attempts:  # The previous owner's clock may have been ahead.
+                        entry.due_ms = min(entry.due_ms, now_ms)
+                    elif task.attempts[-1].is_rate_limited or task.attempts[-1].is_over_quota:
+                        self.dispatcher.pool(entry.pool).throttled.update(entry, task)
+                    queued.append((row.place, entry))
+                if row.line:
+                    serial.append((row.place, row.line, task.state == lifecycle.TAKEN, entry))
+            after = page[-1][0]
+            yield
+        for _, name, is_taken, entry in sorted(serial, key=lambda item: item[0]):
+            lines.join(entry, name)
+            if is_taken:
+                home.lines[name].reserved[entry] = None
+                self.move(entry, Phase.TAKEN)
+        for key in home.keys(TIMER_PREFIX, 1):
+            self.arm(home, _timer_ms(key))
+        letters.resume(home)
+
+    def close(self) -> None:
+        """Forget everything. The instances keep their attempts for the next owner."""
+        self.is_closed = True
+        for attempt in list(self.attempts):
+            attempt.detach()
+        for entry in self.entries.values():
+            self.move(entry, None)
+        for batch in self.batches:
+            for write in batch.state_writes:
+                self.context.overlay.drop(write)
+        for home in self.homes.values():
+            self._count_totals(home, -1)
+            for follower in {each for group in home.followers.values() for each in group}:
+                follower.abandon()
+        # These have reference cycles, and a quiet worker can go for days without a full collection.
+        for home in self.homes.values():
+            home.lines.clear()
+        self.entries, self.homes, self._homes_at, self._timers, self.batches = {}, {}, {}, [], []
+
+    def erase(self, user: str, generation: UserGeneration) -> None:
+        """Forget a user whose rows are being deleted. Attempts are revoked, and readers see their tasks cancelled."""
+        home = self.home(user)
+        was_erasing, home.generation = home.generation.is_erasing, generation
+        if was_erasing:
+            return
+        for follower in {each for group in home.followers.values() for each in group}:
+            follower.end_erased()
+        for entry in [each for each in self.entries.values() if each.home is home]:
+            if entry.attempt:
+                entry.attempt.revoke("its user was erased")
+                entry.attempt.detach()
+            self.move(entry, None)
+            del self.entries[entry.id]
+        self._count_totals(home, -1)
+        retention.set_stored_bytes(home, 0)
+        home.totals.Clear()
+        home.lines, home.visits, home.destinations, home.live_bytes, home.timer_ms = {}, {}, {}, 0, math.inf
+        self._rows.clear()
+
+    def _count_totals(self, home: Home, sign: int) -> None:
+        for key, count in home.totals.counts.items() if not home.generation.is_erasing else ():
+            self.dispatcher.pool(key.partition(" ")[0])
+            self.dispatcher.resting[key] += sign * count
+
+    # Finding tasks
+
+    def home(self, name: str) -> Home:
+        """Return a home, which must be in this shard. Raises CorruptData."""
+        if (home := self.homes.get(name)) is None:
+            if name in self.context.corrupt:
+                raise CorruptData(str(self.context.corrupt[name]))
+            (home := Home(name, self)).load()
+            self.homes[name] = home
+            self._homes_at.setdefault(home.hash, []).append(home)
+        return home
+
+    def drop_home(self, home: Home) -> None:
+        """Forget a home that has no tasks."""
+        del self.homes[home.name]
+        self._homes_at[home.hash].remove(home)
+        if not self._homes_at[home.hash]:
+            del self._homes_at[home.hash]
+
+    def gate_of(self, task_id: str) -> Home:
+        """Return the home whose writes must be durable before anything is said about a task, even that it is unknown."""
+        homes = self._homes_at.get(model.task_hash(task_id), [self.gate])
+        return homes[0] if len(homes) == 1 else next((each for each in homes if self.row(each, task_id)), homes[0])
+
+    def row(self, home: Home, task_id: str) -> TaskRow | None:
+        """Return the row of one of a home's tasks."""
+        if (entry := self.entries.get(task_id)) and entry.attempt:
+            return entry.attempt.row if entry.home is home else None
+        if (entry and entry.home is not home) or home.generation.is_erasing or home is self.gate:
+            return None
+        if (row := self._rows.get(task_id)) is None and (
+            value := home.get((LIVE if entry else TASK) + token_of(task_id))
+        ):
+            row = self._rows[task_id] = TaskRow.FromString(value)
+        return row if row and row.task.id == task_id and row.task.user == home.user else None
+
+    def row_of(self, entry: LiveTask) -> TaskRow:
+        """Return the row of a task in memory."""
+        row = self.row(entry.home, entry.id)
+        assert row is not None
+        return row
+
+    def remember(self, row: TaskRow) -> None:
+        """Make this object a task's row for the rest of the turn."""
+        self._rows[row.task.id] = row
+
+    def discard(self, home: Home, row: TaskRow) -> None:
+        """Forget a row that is being deleted, and its timer."""
+        self._set_timer(home, row, math.inf)
+        self._rows.pop(row.task.id, None)
+
+    def find(self, task_id: str) -> tuple[Home, TaskRow]:
+        """Return one task, or one stage of a pipeline item. Raises TaskNotFound."""
+        if (row := self.row(home := self.gate_of(task_id), task_id)) is None:
+            raise self.not_found(task_id)
+        return home, row
+
+    def current(self, home: Home, row: TaskRow) -> TaskRow:
+        """Follow a pipeline item to its current stage."""
+        while row.task.next_task_id and (later := self.row(home, row.task.next_task_id)):
+            row = later
+        return row
+
+    def not_found(self, task_id: str) -> TaskNotFound:
+        """Return the error for a task that has no row."""
+        return TaskNotFound(
+            f"task {task_id} not found; it may have been dropped or its user erased, and results expire after "
+            f"{self.settings.result_ttl_s:g} s, or sooner beyond tasks.history_bytes_max"
+        )
+
+    # Accepting tasks
+
+    def accept(self, submission: TaskSubmission, *, is_in_order: bool = True) -> bool:
+        """Store a submission that has an id, or return False if the task exists. One that `is_check` is only validated.
+
+        A submission that `is_committed` was promised earlier, so it is not refused for lack of room or time.
+
+        Raises:
+            InvalidRequest, QueueFull, Overloaded: It is refused.
+            Refused: It is new, and not `is_in_order`.
+        """
+        home, catalog, now_ms = self.home(model.home_of(submission)), self.context.catalog, self.clock.wall_ms()
+        if submission.HasField("generation") and submission.generation < home.generation.number:
+            raise UserErased.of(home.user)
+        if home.generation.is_erasing:
+            raise being_erased(home.user)
+        row = TaskRow(task=admission.admit(submission, catalog, self.settings, now_ms), index=_NEW)
+        if submission.is_check or self.row(home, submission.id):
+            return submission.is_check
+        task, interrupts = row.task, admission.interrupts(submission, catalog)
+        entry = LiveTask(task, home)
+        if task.has_deadline and (parent := self.entries.get(task.caller_id)) and parent.attempt:
+            entry.continues = deadlines.continue_run(parent)
+        if not submission.is_committed:
+            self.check_bytes(home, admission.CHILD_SHARES if task.caller_id else 1)
+        if not submission.is_committed and not submission.delay_s:
+            buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER if entry.stage else 0
+            line_wait_s = self._line_wait_s(entry, task) if task.has_deadline and not interrupts else None
+            self.dispatcher.pool(task.pool).admit(entry, buffer, line_wait_s)
+        if not is_in_order:
+            raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
+        self._add(entry, row)
+        if interrupts:
+            lines.interrupt(entry, task)
+        return True
+
+    def _add(self, entry: LiveTask, row: TaskRow) -> None:
+        home, task = entry.home, row.task
+        entry.sequence = task.sequence = self.next_sequence()
+        if len(task.arguments) > INLINE_CHARS:
+            home.put(log_prefix(row) + ARGUMENTS, arguments := task.arguments.encode())
+            row.log_bytes, task.arguments = len(arguments), ""
+        self.entries[task.id] = entry
+        self.dispatcher.pool(task.pool).on_submitted(entry)
+        self.place(home, row)
+
+    def next_sequence(self) -> int:
+        """Return a number above all earlier ones, which is about the time in microseconds."""
+        self._sequence = max(self._sequence + 1, self.clock.wall_ms() * 1000)
+        return self._sequence
+
+    def note_sequence(self, sequence: int) -> None:
+        """Make later numbers exceed a stored one."""
+        self._sequence = max(self._sequence, sequence)
+
+    def check_bytes(self, home: Home, shares: int) -> None:
+        """Raise QueueFull if a home's unfinished tasks and dead letters fill so many times their limit."""
+        if (used_bytes := home.live_bytes + home.totals.bytes) >= shares * self.settings.user_bytes_max:
+            whose = f"of user {home.user!r}" if home.user else "without a user that share a key"
+            raise QueueFull(
+                f"the unfinished tasks and dead letters {whose} hold {used_bytes} bytes, and the limit is "
+                f"{self.settings.user_bytes_max} (tasks.user_bytes_max); let tasks finish, cancel some, or have an "
+                "operator drop the dead letters or raise the limit",
+                is_user_limit=True,
+            )
+
+    def _line_wait_s(self, entry: LiveTask, task: Task) -> float:
+        line = entry.home.lines.get(lines.line_name(entry)) if task.serial else None
+        ahead = (
+            itertools.islice(line.tasks, 1, deadlines.LINE_COUNTED_MAX) if line else ()
+        )  # The head may be about to end.
+        return self.dispatcher.pool(entry.pool).forecast.line_wait_s(ahead, entry.user, self.clock.monotonic())
+
+    # Placing and storing tasks
+
+    def place(self, home: Home, row: TaskRow) -> None:
+        """Store a task whose state has changed and that is not running. Queue it, put it to rest, or end it."""
+        task, now_ms, entry = row.task, self.clock.wall_ms(), self.entries.get(row.task.id)
+        if task.state in model.FINAL_STATES:
+            self._end(home, row, entry)
+            return
+        is_due, is_suspended = task.due_unix_ms <= now_ms, task.HasField("wait")
+        if is_due and is_suspended:
+            lifecycle.wake(task, now_ms)
+            is_suspended = False
+        recheck_ms: float = math.inf
+        if task.wait.children:
+            recheck_ms = now_ms + min(max(now_ms - task.attempts[-1].finished_unix_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
+        if not is_due and not (entry and _stays_in_memory(entry, task, now_ms)):
+            if entry:
+                self.forget(entry)
+            self._set_timer(home, row, min(task.due_unix_ms, task.expires_unix_ms, recheck_ms))
+            self.store(home, row)
+            return
+        task.pool = self._pool_of(task)
+        if entry is None:
+            entry = self.entries[task.id] = LiveTask(task, home)
+        elif entry.pool != task.pool:
+            self.move(entry, None)
+            entry.pool = task.pool
+        entry.due_ms, entry.expires_ms, entry.is_suspended = task.due_unix_ms, task.expires_unix_ms, is_suspended
+        if not row.place or (task.serial and not entry.line):
+            row.place = self.next_sequence()
+            if task.serial:
+                row.line = lines.line_name(entry)
+                lines.join(entry, row.line)
+        self._set_timer(home, row, recheck_ms)
+        self.store(home, row)
+        self._queue(entry)
+
+    def _queue(self, entry: LiveTask) -> None:
+        self._unarmed.append(entry)
+        if entry.due_ms <= self.clock.wall_ms():
+            self.release(entry)
+            return
+        self.move(entry, Phase.SUSPENDED if entry.is_suspended else Phase.DELAYED)
+        if entry.line and not entry.is_suspended:
+            entry.line.held_until_ms = entry.due_ms
+
+    def release(self, entry: LiveTask) -> None:
+        """Make a task that is due ready, unless it must wait for its turn."""
+        if entry.line and entry.phase is Phase.SUSPENDED:
+            entry.line.held_until_ms = self.clock.wall_ms()
+        if entry.line and (head := entry.line.head) is not entry:
+            self.move(entry, Phase.SERIAL)
+            if head.attempt:
+                head.attempt.ask_to_yield()
+        else:
+            self.dispatcher.pool(entry.pool).release(entry)
+
+    def move(self, entry: Entry, phase: Phase | None) -> None:
+        """Change the phase of a task in memory."""
+        self.dispatcher.pool(entry.pool).move(entry, phase)
+
+    def forget(self, entry: LiveTask, outputs: int = 0) -> None:
+        """Take a task out of memory. `outputs` is as for `lines.leave`."""
+        self.move(entry, None)
+        del self.entries[entry.id]
+        lines.leave(entry, outputs)
+
+    def save(self, home: Home, row: TaskRow) -> None:
+        """Store a change that does not affect a task's place."""
+        if (entry := self.entries.get(row.task.id)) and entry.attempt:
+            entry.attempt.save()
+        else:
+            self.store(home, row)
+
+    def store(self, home: Home, row: TaskRow) -> None:
+        """Write a task's row, and keep its index and its home's totals in step. It is live if it has an entry."""
+        task, old = row.task, row.index
+        token, is_live = token_of(task.id), task.id in self.entries
+        self._rows[task.id] = row
+        new = "" if is_live else _INDEXES.get(task.state, "done")
+        self.uncount(home, row)
+        if old != new and old != _NEW:
+            home.put(index_key(row) if old else LIVE + token, None)
+            if is_live:
+                home.put(TASK + token, None)
+        row.index, size_bytes = new, row.ByteSize() + row.log_bytes + TASK_OVERHEAD_BYTES
+        if is_live:
+            row.counted_bytes = size_bytes
+            home.live_bytes += size_bytes
+            home.put(LIVE + token, row.SerializeToString())
+            return
+        row.place, row.line = 0, ""
+        if new != "done":
+            stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
+            row.counted_as = f"{task.pool} {task.priority} {model.state_name(task.state)} {stage}"
+            row.counted_bytes = size_bytes if new != "expired" else 0
+            self._count(home, row, 1)
+        if old != new:
+            retention.add_to_index(home, row, size_bytes)
+        home.put(TASK + token, row.SerializeToString())
+
+    def uncount(self, home: Home, row: TaskRow) -> None:
+        """Take a task's row, as it was last stored, out of its home's totals."""
+        if row.counted_as:
+            self._count(home, row, -1)
+        else:
+            home.live_bytes -= row.counted_bytes
+        row.counted_as, row.counted_bytes = "", 0
+
+    def _count(self, home: Home, row: TaskRow, sign: int) -> None:
+        totals, key = home.totals, row.counted_as
+        totals.bytes += sign * row.counted_bytes
+        totals.counts[key] += sign
+        self.dispatcher.resting[key] += sign
+        if not totals.counts[key]:
+            del totals.counts[key]
+        home.put(TOTALS, totals.SerializeToString() or None)
+
+    def _pool_of(self, task: Task) -> str:
+        tasks = self.context.catalog.tasks
+        return tasks[task.name].pool if task.name in tasks else task.pool
+
+    def follow_pools(self) -> None:
+        """Move the queued tasks whose names a deployment has moved to another pool."""
+        pools = {name: each.pool for name, each in self.context.catalog.tasks.items()}
+        for entry in self.entries.values():
+            if (pool := pools.get(entry.name, entry.pool)) != entry.pool and not entry.attempt:
+                phase = Phase.READY if entry.phase is Phase.THROTTLED else entry.phase
+                self.move(entry, None)
+                entry.pool = pool
+                self.move(entry, phase)
+
+    def notify(self, home: Home, task_id: str) -> None:
+        """Tell a task's followers that it has new output or has changed."""
+        for follower in list(home.followers.get(task_id, ())):
+            follower.on_change()
+
+    # The dispatcher's calls
+
+    def start(self, entry: Entry, offer: Offer) -> None:
+        """Claim a ready task for an instance."""
+        Attempt.start(cast(LiveTask, entry), offer)
+
+    def expire(self, entry: Entry, error: str = "") -> None:
+        """End a task in memory that is out of time, unless the time was its line's to use."""
+        live, now_ms = cast(LiveTask, entry), self.clock.wall_ms()
+        row = self.row_of(live)
+        if live.line and not live.has_deadline:
+            head = live.line.head
+            is_held = head.phase is Phase.SUSPENDED or (head.attempt and head.attempt.report.idle_since_unix_ms)
+            expires_ms = (now_ms if is_held else live.line.held_until_ms) + round(
+                1000 * model.CLASSES[live.priority].ttl_s
+            )
+            if expires_ms > now_ms:
+                live.expires_ms = row.task.expires_unix_ms = expires_ms
+                self._unarmed.append(live)
+                self.store(live.home, row)
+                return
+        self._expire(live.home, row, error)
+
+    def _expire(self, home: Home, row: TaskRow, error: str = "") -> None:
+        task = row.task
+        entry = self.entries.get(task.id) or LiveTask(task, home)
+        self.dispatcher.pool(entry.pool).meter.on_expired(entry, task)
+        limit = "deadline" if task.has_deadline else "time to live"
+        error = error or f"the {limit} passed while it was waiting: {queries.waiting_reason(self, task)}"
+        lifecycle.finish(row, lifecycle.EXPIRED, self.clock.wall_ms(), error)
+        self.place(home, row)
+        home.cut()
+
+    def park(self, entry: Entry) -> None:
+        """Take a ready task out of its queue while this owner is stalled."""
+        self.move(entry, Phase.STALLED)
+        self._parked.append(entry)
+
+    def set_stalled(self, is_stalled: bool) -> None:
+        """Stop or resume claiming slots, which a shard that does not confirm its writes would only keep from others."""
+        self.is_stalled = is_stalled
+        if not is_stalled:
+            parked, self._parked = self._parked, []
+            for entry in parked:
+                if entry.phase is Phase.STALLED:
+                    self.move(entry, Phase.READY)
+
+    def has_followers_in_line(self, entry: Entry) -> bool:
+        """Return whether other serial tasks wait for a task."""
+        line = cast(LiveTask, entry).line
+        return line is not None and len(line.tasks) > 1
+
+    # Requests
+
+    def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
+        """Buffer a signal and pass it on, unless the task has had it. Raises TaskFinished or QueueFull."""
+        row = self.current(home, row)
+        if row.task.state == lifecycle.TAKEN:
+            row = self.row(home, row.task.taker_id) or row
+        task, entry = row.task, self.entries.get(row.task.id)
+        if signal.id in row.signal_ids or any(each.id == signal.id for each in task.signals):
+            return
+        if task.state in model.FINAL_STATES:
+            state = model.state_name(task.state)
+            raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
+        attempt = entry.attempt if entry else None
+        is_awaited = signal.name in (attempt.report.wait if attempt else task.wait).signals
+        pending = [each for each in task.signals if not attempt or each.id not in attempt.consumed]
+        check_room(task.id, pending, signal, is_awaited)
+        self.check_bytes(home, admission.AWAITED_SIGNAL_SHARES if is_awaited else 1)
+        # Waits for several names take the earliest signal, so no two have the same time.
+        sent_ms = max(self.clock.wall_ms(), task.signals[-1].sent_unix_ms + 1 if task.signals else 0)
+        stored = task.signals.add(id=signal.id, name=signal.name, value=signal.value, sent_unix_ms=sent_ms)
+        if attempt:
+            attempt.notify(AttemptNotice(signals=[stored]))
+        elif is_awaited:
+            lifecycle.wake(task, self.clock.wall_ms())
+            self.place(home, row)
+            return
+        self.save(home, row)
+
+    def cancel(self, home: Home, row: TaskRow, *, is_descendant: bool = False) -> None:
+        """Cancel a task and its descendants. One that has ended is unchanged, unless it `is_descendant` itself."""
+        task = (row := self.current(home, row)).task
+        if task.state in model.FINAL_STATES and not is_descendant:
+            return
+        stage: TaskRow | None = row
+        while stage:
+            if stage.has_relatives and not stage.cancels_children:
+                stage.cancels_children = True
+                self._tell_relatives(home, stage)
+                self.save(home, stage)
+            stage = self.row(home, stage.task.parent_id) if stage.task.pipeline.stage else None
+        if task.state in model.FINAL_STATES or task.cancel_requested:
+            return
+        task.cancel_requested = True
+        if task.state == lifecycle.WAITING:
+            lifecycle.finish(row, lifecycle.CANCELLED, self.clock.wall_ms(), lifecycle.CANCEL_REASON)
+            self.place(home, row)
+            return
+        self.save(home, row)
+        if (entry := self.entries.get(task.id)) and entry.attempt:
+            entry.attempt.notify(AttemptNotice(is_cancelled=True))
+
+    def wake(self, home: Home, task_id: str, awaited_id: str) -> None:
+        """Make a task ask again about one that it awaits."""
+        if (entry := self.entries.get(task_id)) and entry.attempt:
+            entry.attempt.ask_again(awaited_id)
+        elif (row := self.row(home, task_id)) and awaited_id in row.task.wait.children:
+            lifecycle.wake(row.task, self.clock.wall_ms())
+            self.place(home, row)
+
+    def add_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
+        """Wake another task when an unfinished one ends. Beyond the limit, watchers find out by asking again."""
+        is_implied = watcher_id == row.task.caller_id and model.task_hash(watcher_id) == home.hash
+        if not is_implied and watcher_id not in row.watchers and len(row.watchers) < WATCHERS_MAX:
+            row.watchers.append(watcher_id)
+            self.save(home, row)
+
+    def replay(self, home: Home, row: TaskRow) -> None:
+        """Queue a dead letter or an expired task again. Raises Refused if its schedule has an unfinished run."""
+        task, now_ms = row.task, self.clock.wall_ms()
+        if task.schedule:
+            key = SCHEDULE_STATUS_PREFIX + task.schedule
+            status = ScheduleStatus.FromString(home.get(key) or b"")
+            last = self.row(home, status.last_run.task_id) if status.last_run.task_id else None
+            if last and self.current(home, last).task.state not in model.FINAL_STATES:
+                raise Refused(
+                    RefusalReason.PRECONDITION,
+                    f"did not replay task {task.id}, because schedule {task.schedule!r} of user {task.user!r} has an "
+                    "unfinished run; any other tasks were replayed. Try again when that run has ended, or drop the task",
+                )
+            schedule_status.claim_replay(status, task, now_ms)
+            mutation = Mutation(key=key, put=status.SerializeToString())
+            verdict = home.evaluate(WriteRequest(user=home.name, mutations=[mutation], include_hidden=True))
+            if not isinstance(verdict, Accept):
+                raise Overloaded(f"schedule {task.schedule!r} is being changed; try again", retry_after_s=0.1)
+            home.apply(verdict)
+        lifecycle.replay(task, now_ms)
+        row.cancels_children = False
+        row.ClearField("told_until")
+        self.place(home, row)
+
+    # Ends
+
+    def _end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
+        task = row.task
+        self.dispatcher.observer("finished", entry or LiveTask(task, home), task.state)
+        self.remember(row)
+        if entry:
+            self.forget(entry, task.outputs)
+        if not row.HasField("told_until"):
+            self._set_timer(home, row, math.inf)
+        if task.state == lifecycle.FORWARDED:
+            self._forward(home, row)
+            self.notify(home, task.id)
+            return
+        if row.has_relatives:
+            self._tell_relatives(home, row)
+        watchers, item_id = list(row.watchers), row.item_id or task.id
+        del row.watchers[:]
+        self.store(home, row)
+        self.notify(home, task.id)
+        if task.caller_id and model.task_hash(task.caller_id) == home.hash:
+            watchers.append(task.caller_id)
+        for watcher in watchers:
+            for awaited_id in {item_id, task.id}:
+                letters.post(home, Letter(wake=watcher, sender_id=awaited_id))
+        if task.schedule:
+            self.touch_schedule(home, task.schedule)
+
+    def _forward(self, home: Home, row: TaskRow) -> None:
+        """Pass an item to its next stage. Its state changes are committed, so any refusal is that stage's failure."""
+        task, catalog, now_ms = row.task, self.context.catalog, self.clock.wall_ms()
+        submission = lifecycle.next_stage(task, now_ms)
+        task.next_task_id = submission.id = model.new_task_id(submission, self.context.grants.keys().task_id_key)
+        later = TaskRow(task=admission.admit(submission, catalog, self.settings, now_ms), index=_NEW)
+        later.item_id = row.item_id or task.id
+        later.task.signals.extend(task.signals)
+        later.signal_ids.extend(row.signal_ids)
+        later.watchers.extend(row.watchers)
+        del task.signals[:], row.watchers[:]
+        task.result = ""
+        self.store(home, row)
+        try:
+            if pool := task.pipeline.instance_pool:
+                admission.check_instance(submission.name, pool, catalog, self.settings)
+        except Forbidden as error:
+            lifecycle.finish(later, lifecycle.FAILED, now_ms, f"the next stage rejected the result: {error}")
+        self._add(LiveTask(later.task, home), later)
+
+    def _tell_relatives(self, home: Home, row: TaskRow) -> None:
+        """Start passing a task's cancellation to its children, and its outcome to the messages that it has taken."""
+        row.told_until = ""
+        self._set_timer(home, row, self.clock.wall_ms())
+        self._telling.append((home, row.task.id))
+
+    def _tell_page(self, home: Home, row: TaskRow) -> int:
+        task, prefix, now_ms = row.task, log_prefix(row) + RELATIVES, self.clock.wall_ms()
+        page = home.scan(prefix, prefix + row.told_until)
+        for key, kind in page:
+            relative_id = key.removeprefix(prefix)
+            if kind == b"child" and row.cancels_children:
+                letters.post(home, Letter(cancel=relative_id, sender_id=task.id))
+            elif kind == b"taken" and task.state in model.FINAL_STATES:
+                message = self.row(home, relative_id)
+                if message and message.task.state == lifecycle.TAKEN and message.task.taker_id == task.id:
+                    error = f"task {task.id}, which took it, {model.state_name(task.state)}: {task.error}"
+                    lifecycle.finish(message, task.state, now_ms, error if task.state != lifecycle.SUCCEEDED else "")
+                    message.task.outputs = task.outputs
+                    self.place(home, message)
+        if len(page) == PAGE_ROWS:
+            row.told_until = page[-1][0].removeprefix(prefix)
+        else:
+            row.ClearField("told_until")
+        self._set_timer(home, row, now_ms if row.HasField("told_until") else math.inf)
+        self.save(home, row)
+        home.cut()
+        return len(page) + 1
+
+    # Timers
+
+    def _set_timer(self, home: Home, row: TaskRow, at_ms: float) -> None:
+        new_ms = int(at_ms) if at_ms < model.NEVER_MS else 0
+        if new_ms != row.timer_unix_ms:
+            if row.timer_unix_ms:
+                home.put(f"{TIMER_PREFIX}{row.timer_unix_ms:014d}/t{token_of(row.task.id)}", None)
+            if new_ms:
+                home.put(f"{TIMER_PREFIX}{new_ms:014d}/t{token_of(row.task.id)}", b"")
+                self.arm(home, new_ms)
+            row.timer_unix_ms = new_ms
+
+    def arm(self, home: Home, at_ms: float) -> None:
+        """Look at a home's timer rows no later than this."""
+        if at_ms < home.timer_ms:
+            home.timer_ms = at_ms
+            heapq.heappush(self._timers, (at_ms, next(self._ticks), home))
+
+    def touch_schedule(self, home: Home, name: str, at_ms: int = 0) -> None:
+        """Have a schedule visited at a time, or at once."""
+        home.put(schedule_status.timer_key(name, at_ms), b"")
+        self.on_schedule_written(home, name, at_ms)
+
+    def on_schedule_written(self, home: Home, name: str, at_ms: int = 0) -> None:
+        """Take note of a schedule's new timer row."""
+        if name in home.visits:
+            home.touched_schedules.add(name)
+        self.arm(home, at_ms)
+
+    @property
+    def wake_at_ms(self) -> float:
+        """When `fire_timers` may next have work."""
+        return self._timers[0][0] if self._timers and self.is_loaded else math.inf
+
+    def fire_timers(self) -> None:
+        """Do a bounded part of the work that is due."""
+        now_ms, room = self.clock.wall_ms(), PAGE_ROWS
+        while room > 0 and self._telling:
+            home, task_id = self._telling.popleft()
+            if (row := self.row(home, task_id)) and row.HasField("told_until"):
+                room -= self._tell_page(home, row)
+        self._telling.clear()  # The others have timer rows.
+        while room > 0 and self.wake_at_ms <= now_ms:
+            at_ms, _, item = heapq.heappop(self._timers)
+            room -= 1
+            if isinstance(item, Home):
+                room -= self._fire_home(item, now_ms) if item.timer_ms == at_ms else 0
+            elif item.phase not in (None, Phase.RUNNING, Phase.TAKEN):
+                if item.expires_ms <= now_ms:
+                    self.expire(item)
+                elif item.phase is Phase.SUSPENDED and item.due_ms <= now_ms:
+                    self.place(item.home, self.row_of(item))
+                elif item.phase is Phase.DELAYED and item.due_ms <= now_ms:
+                    self.release(item)
+
+    def _fire_home(self, home: Home, now_ms: int) -> int:
+        """Act on a page of a home's due timers, and return how many there were."""
+        home.timer_ms, count = math.inf, 0
+        visits: dict[str, list[str]] = {}
+        awaiting: list[str] = []
+        keys = home.keys(TIMER_PREFIX, limit := PAGE_ROWS + 3 * len(home.visits))
+        for key in keys:
+            if (at_ms := _timer_ms(key)) > now_ms or count >= PAGE_ROWS:
+                self.arm(home, at_ms)
+                break
+            kind, name = key[len(TIMER_PREFIX) + 15], key[len(TIMER_PREFIX) + 16 :]
+            if kind == "s":
+                if name not in home.visits:
+                    visits.setdefault(name, []).append(key)
+            elif kind == "d":
+                count += retention.delete_rows(home, name)
+            elif (row := self.row(home, f"{home.hash:016x}-{name}")) is None or row.timer_unix_ms != at_ms:
+                home.put(key, None)
+            elif row.HasField("told_until"):
+                count += self._tell_page(home, row)
+            elif row.task.expires_unix_ms <= now_ms:
+                self._expire(home, row)
+            else:
+                self.place(home, row)
+                awaiting += [row.task.id] if row.task.wait.children else []
+            count += 1
+            home.cut()
+        else:
+            self.arm(home, now_ms if len(keys) == limit else math.inf)
+        for name, fired in visits.items():
+            home.visits[name] = fired
+            home.later(self.context.jobs.append, VisitSchedule(home, name))
+        if awaiting:
+            self.context.jobs.append(Recheck(self, awaiting))
+        return count
+
+    def end_turn(self) -> list[Batch]:
+        """Return the batches to submit, in order."""
+        now_ms = self.clock.wall_ms()
+        for entry in self._unarmed:
+            if entry.phase not in (None, Phase.RUNNING):
+                for at_ms in (
+                    entry.expires_ms,
+                    entry.due_ms if entry.due_ms > now_ms or entry.phase in _TIMED else math.inf,
+                ):
+                    if at_ms < model.NEVER_MS:
+                        heapq.heappush(self._timers, (at_ms, next(self._ticks), entry))
+        if len(self._timers) > 4 * (len(self.entries) + len(self.homes)) + 1000:
+            self._timers = [timer for timer in self._timers if _is_current(timer)]
+            heapq.heapify(self._timers)
+        batches, self.batches, self._unarmed = self.batches, [], []
+        self._rows.clear()
+        for batch in batches:
+            batch.home.close_batch()
+        return batches
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether `fire_timers` or `end_turn` has anything to do besides timers."""
+        return bool(self.batches or self._unarmed or self._rows or self._telling)
+
+
+_TIMED = (Phase.DELAYED, Phase.SUSPENDED)
+
+
+def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
+    """Return whether a task that is not due keeps its entry: it holds its line, or its history matters soon."""
+    if entry.line:
+        return True
+    if entry.continues and task.attempts:
+        return task.expires_unix_ms - now_ms <= RESIDENT_MS
+    return bool(task.attempts) and not task.HasField("wait") and task.due_unix_ms - now_ms <= RESIDENT_MS
+
+
+def _timer_ms(key: str) -> int:
+    return int(key[len(TIMER_PREFIX) : len(TIMER_PREFIX) + 14])
+
+
+def _is_current(timer: tuple[float, int, LiveTask | Home]) -> bool:
+    at_ms, _, item = timer
+    if isinstance(item, Home):
+        return item.timer_ms == at_ms
+    return item.phase is not None and at_ms in (item.due_ms, item.expires_ms)

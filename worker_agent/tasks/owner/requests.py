@@ -1,0 +1,58 @@
+"""The work that an owner asks of its host, because it needs I/O. jobs.py does it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.dispatcher.instances import Instance
+    from worker_agent.tasks.owner.attempts import Attempt
+    from worker_agent.tasks.owner.machine import Owner
+    from worker_agent.tasks.owner.rows import Home
+
+
+class CheckChild(NamedTuple):
+    """Validate a child's arguments, and call `Attempt.on_child_checked`."""
+
+    attempt: Attempt
+    number: int
+    child: ChildRequest
+
+
+class Watch(NamedTuple):
+    """Deliver a `watch` letter to another owner, and call `Attempt.on_watched`."""
+
+    attempt: Attempt
+    letter: Letter
+
+
+class SendLetters(NamedTuple):
+    """Deliver the pages of `letters.next_page` until there is none."""
+
+    home: Home
+    key_hash: int
+
+
+class Recheck(NamedTuple):
+    """Ask about the tasks that some tasks await. Wake those whose wait is over, and break cycles."""
+
+    owner: Owner
+    task_ids: list[str]
+
+
+class VisitSchedule(NamedTuple):
+    """Take a schedule's next step."""
+
+    home: Home
+    name: str
+
+
+class Probe(NamedTuple):
+    """Find out whether a disconnected instance refuses connections, and then call `Node.on_refused`."""
+
+    instance: Instance
+
+
+Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | Probe

@@ -1,0 +1,107 @@
+"""Check the arguments of a batch of submissions: cheap ones on the event loop, the others in the checker process.
+
+A batch is answered as a whole, and mixes users. So a router lets the dispatcher defer what would delay the batch, and
+sends that again in a batch of the user's own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, InvalidArguments, Overloaded, PayloadTooLarge
+from coordinator.common.runtime.fair_lock import FairLock
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.common.tls import audit
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, split_reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.tasks.schema import compile_schema, find_problem
+from worker_agent.sdk.argument_cost import TOO_COSTLY, is_cheap
+from worker_agent.tasks.owner.admission import submitted_definition
+from worker_agent.tasks.rpc.arguments.large import LargeArguments
+from worker_agent.tasks.rpc.arguments.process import CheckerProcess
+
+USER_S_MAX = 0.02
+"""The time that one user's checks may add to a shared batch."""
+BATCH_S_MAX = 6.0
+"""The time for all checks of a batch. By default, its router gives up after 10 s."""
+
+
+class ArgumentChecker:
+    """One worker's checks. Users take turns at the checker process."""
+
+    def __init__(self, payload_bytes_max: int, blobs_of: Callable[[str], RemoteBlobs]) -> None:
+        self._large = LargeArguments(blobs_of)
+        self._bytes_max = payload_bytes_max
+        self._process = CheckerProcess()
+        self._turns = FairLock()
+        self._budget = LoopBudget()
+
+    async def close(self) -> None:
+        """Stop the checker processes."""
+        await asyncio.gather(self._process.close(), self._large.close())
+
+    async def screen(
+        self, submissions: Sequence[TaskSubmission], catalog: Catalog, may_defer: bool
+    ) -> list[SubmitOutcome | None]:
+        """Return the outcome of each submission that is refused or deferred, and None for those that pass."""
+        outcomes: list[SubmitOutcome | None] = []
+        spent_s, deferred_users = defaultdict[str, float](float), set[str]()
+        deadline_s = asyncio.get_running_loop().time() + BATCH_S_MAX
+        for submission in submissions:
+            user, is_checked = submission.user, False
+            if outcomes:
+                await self._budget.wait()
+            started_s = time.monotonic()
+            try:
+                if not may_defer or (user not in deferred_users and spent_s[user] < USER_S_MAX):
+                    is_checked = await self._check(submission, catalog, None if may_defer else deadline_s)
+                outcomes.append(None if is_checked else SubmitOutcome(is_deferred=True))
+                if user and not is_checked:  # A user's tasks stay in order.
+                    deferred_users.add(user)
+            except CoordinatorError as error:
+                outcomes.append(SubmitOutcome(error=encode_error(error)))
+            spent_s[user] += (elapsed_s := time.monotonic() - started_s)
+            if split_reference(submission.arguments):  # The router allows extra time for these.
+                deadline_s += elapsed_s
+        return outcomes
+
+    async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
+        """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
+        definition, text = submitted_definition(submission, catalog), submission.arguments or "{}"
+        name, schema = definition.name, definition.arguments_schema
+        large = split_reference(text)
+        size = large[1].size_bytes if large else len(text.encode())
+        if size > self._bytes_max and not submission.is_committed:
+            raise PayloadTooLarge(
+                f"the arguments of {name} have {size} bytes, but tasks.payload_bytes_max is {self._bytes_max}; "
+                "store the data as a blob and pass its name"
+            )
+        if not large and size > ROW_INLINE_BYTES_MAX:
+            raise PayloadTooLarge(f"the arguments of {name} have {size} bytes; upload them and send the reference")
+        if not large and is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
+            problem = find_problem(schema, text, may_backtrack=False)
+        elif deadline_s is None:
+            return False
+        elif large:
+            problem = await self._large.find_problem(submission, schema, large)
+        else:
+            problem = await self._check_in_process(submission.user, schema, text, deadline_s)
+        if problem == TOO_COSTLY:
+            audit.refused("arguments", "SubmitTasks", f"user={submission.user[:64]} name={name}: {problem}")
+        if problem:
+            raise InvalidArguments(f"invalid arguments for {name}: {problem}")
+        return True
+
+    async def _check_in_process(self, user: str, schema: str, text: str, deadline_s: float) -> str:
+        if asyncio.get_running_loop().time() < deadline_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline_s), self._turns.hold(user):
+                    return await self._process.find_problem(schema, text)
+        raise Overloaded("too many large arguments are waiting for validation; try again later", retry_after_s=1.0)

@@ -1,0 +1,57 @@
+"""Validate arguments that arrive as a blob, and keep that blob for its task.
+
+The parts stay compressed until they reach a checker process of their own, so ordinary checks never wait for these. One
+check runs at a time, which bounds the memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import InvalidArguments, Refused
+from coordinator.common.runtime.fair_lock import FairLock
+from coordinator.features.blobs.reference import Reference
+from coordinator.features.blobs.remote import RemoteBlobs
+from coordinator.features.blobs.transfer import WINDOW
+from coordinator.features.tasks.schema import CompressedText
+from worker_agent.tasks.rpc.arguments.process import CheckerProcess
+
+
+class LargeArguments:
+    """One worker's checks of large arguments. Users take turns."""
+
+    def __init__(self, blobs_of: Callable[[str], RemoteBlobs]) -> None:
+        self._blobs_of = blobs_of
+        self._process = CheckerProcess()
+        self._turns = FairLock()
+
+    async def close(self) -> None:
+        """Stop the checker process."""
+        await self._process.close()
+
+    async def find_problem(self, submission: TaskSubmission, schema: str, found: tuple[str, Reference, str]) -> str:
+        """Return why the arguments are refused, or "" once the task holds them. Raises the errors of the blob service.
+
+        `found` is the result of `split_reference`. The blob must be the submission's user's, so a caller cannot use
+        another's.
+        """
+        store, (before, reference, after) = self._blobs_of(submission.user), found
+        try:
+            # First, so that a shard that is down fails here and not while the others wait for their turn.
+            await store.hold(reference)
+            async with self._turns.hold(submission.user):
+                parts: list[bytes] = []
+                for start in range(0, reference.parts, WINDOW):
+                    indexes = range(start, min(start + WINDOW, reference.parts))
+                    parts += await asyncio.gather(*(store.read_part(reference.id, index) for index in indexes))
+                text = CompressedText(before, reference, parts, after)
+                if problem := await self._process.find_problem(schema, text, reference.size_bytes):
+                    return problem
+                del parts, text
+            await store.hold(reference, BlobHolder(task_id=submission.id, task_user=submission.user))
+        except Refused as error:
+            raise InvalidArguments(f"cannot read the arguments of {submission.name}: {error}") from None
+        return ""

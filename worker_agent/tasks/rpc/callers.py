@@ -1,0 +1,208 @@
+"""Decide what the caller of a TaskService method may do.
+
+A call is made with the authority of a certificate, a token that a gateway forwards, or the grant of a running attempt.
+A gateway also vouches for its app's webhooks. A grant reaches only blobs.
+One batch of submissions or waits can hold the items of many callers,
+so a refusal fails only its own item.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Literal, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.keys_pb2 import Grant
+from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, Task, TaskCredential, TaskSubmission
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.scope import Scope
+from coordinator.common.tls import audit
+from coordinator.common.tls.certificates import Identity, Role
+from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
+from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.features.tasks import model
+from coordinator.features.tasks.catalog_cache import CatalogCache
+from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.owner import queries
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.rows import Home
+
+VERIFIED_TOGETHER = 50
+"""Credentials per event loop iteration. Fifty new user tokens take about 10 ms."""
+_ABOUT_OTHERS = re.compile(r"; other tasks queued at .*|(?<=it awaits the result) of task .*")
+
+
+class Caller(NamedTuple):
+    """On whose behalf a call is made. Its methods are pure."""
+
+    kind: Literal["shard worker", "certificate", "token", "grant"]
+    name: str
+    """For the audit log."""
+    scope: Scope = Scope()
+    task_id: str = ""
+    """The task of a grant."""
+    user: str = ""
+    generation: int = 0
+    """Those of that task."""
+
+    def generation_of(self, user: str) -> int | None:
+        """Return the generation that limits what the caller does for a user, if one does."""
+        return self.generation if user and user == self.user else None
+
+    def check_origin(self, submission: TaskSubmission) -> None:
+        """Raise Forbidden if a submission has what only its owner may give it."""
+        is_placed = submission.id or submission.parent_id or submission.caller_id or submission.HasField("pipeline")
+        is_trusted = self.kind == "shard worker"
+        if is_placed or submission.schedule or submission.is_committed or (submission.is_counted and not is_trusted):
+            raise Forbidden(
+                "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_counted and is_committed"
+            )
+
+    def restrict(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
+        """Check a submission against the scope, and give it the caller's highest class.
+
+        Raises:
+            Forbidden: It is outside the scope.
+            InvalidRequest: It is invalid.
+        """
+        self.check_origin(submission)
+        if submission.user.startswith(SYSTEM_PREFIX):
+            raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
+        if self.kind != "token":
+            return
+        explicit = model.CLASSES.get(submission.priority)
+        self.scope.check(submission.user, submission.name, explicit.name if explicit else "")
+        submission.priority_max = model.parse_priority(self.scope.priority_max)
+        if submission.idempotency_key.startswith(SYSTEM_PREFIX):
+            raise InvalidRequest("the idempotency key starts with a reserved prefix; use another key")
+        if self.scope.user is not None:
+            self._check_user_token(submission, catalog, settings)
+
+    def _check_user_token(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
+        """Keep a user from taking more of the pool, or more authority, than the application intends."""
+        definition, pipeline = model.find_definition(catalog, submission.name), catalog.pipelines.get(submission.name)
+        default = (pipeline and pipeline.priority) or definition.priority or model.DEFAULT_PRIORITY
+        if not self.scope.priority_max and 0 < submission.priority < default:
+            raise Forbidden(f"the token may not raise the class of {submission.name}; omit `priority`")
+        stages = [catalog.tasks.get(each.task, definition) for each in pipeline.stages] if pipeline else [definition]
+        if self.scope.tasks is None and any(stage.cross_user for stage in stages):
+            raise Forbidden(f"task {submission.name} can act for other users; use a token that lists it by name")
+        for option in ("timeout_s", "attempts_max"):
+            limit = min(getattr(stage, option) or getattr(settings, option) for stage in stages)
+            if (value := getattr(submission, option)) > limit:
+                raise Forbidden(f"{option} is {value:g}; a user's token may use at most {limit:g}")
+
+    def find(self, owner: Owner, task_id: str) -> tuple[Home, TaskRow]:
+        """Return a task. Raises TaskNotFound, also for one outside the scope."""
+        home, row = owner.find(task_id)
+        if not queries.covers(self.scope, row.task):
+            # Users are unlimited in number, so they share one caller's budget of records.
+            audit.refused(
+                "scoped caller", "TaskService", f"task {task_id} is outside the scope of user {self.scope.user!r}"
+            )
+            raise owner.not_found(task_id)
+        return home, row
+
+    def redact(self, task: Task) -> Task:
+        """Remove what a task's wait reason tells about other users' tasks, and return the task."""
+        if self.scope.user is not None and (task.waiting_reason or task.state == TASK_STATE_EXPIRED):
+            del task.wait.children[:]
+            task.waiting_reason, task.error = (
+                _ABOUT_OTHERS.sub("", text) for text in (task.waiting_reason, task.error)
+            )
+        return task
+
+
+class Callers:
+    """Verifies credentials on a shard worker."""
+
+    def __init__(self, tokens: TokenVerifier, grants: Grants, catalog: CatalogCache, settings: TaskSettings) -> None:
+        self._tokens = tokens
+        self._grants = grants
+        self._catalog = catalog
+        self._settings = settings
+
+    async def identify(
+        self, peer: Identity | None, credential: TaskCredential, method: str, terms: WorkerTerms | None = None
+    ) -> Caller:
+        """Return the caller of a method. Raises Unauthenticated or Forbidden.
+
+        `peer` is None without TLS. An instance can submit and await the tasks of webhooks only where `terms` is passed.
+        """
+        if credential.is_webhook:
+            if peer and peer.role is Role.INSTANCE:
+                require_webhooks(peer.id, terms, self._settings)
+            return Caller("token", _name(peer))  # Like a service's token, it has no say in ids and parents.
+        if credential.HasField("token"):
+            token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
+            return Caller("token", f"token/{token.name}", token.scope)
+        if credential.HasField("grant"):
+            return await self._attempt(peer, credential.grant)
+        if peer and peer.role is Role.INSTANCE:
+            raise Forbidden(f"instance {peer.id} sent no token or grant for {method}; call a worker that holds shards")
+        return Caller("shard worker" if peer is None or peer.role is Role.WORKER else "certificate", _name(peer))
+
+    async def identify_each(
+        self,
+        peer: Identity | None,
+        credentials: Sequence[TaskCredential],
+        method: str,
+        terms: WorkerTerms | None = None,
+        *,
+        audits: bool = True,
+    ) -> list[Caller | CoordinatorError]:
+        """Return the caller of each item of a TaskService call, or why it is refused. Refusals are audited."""
+
+        async def identify(key: tuple[str, bytes, bool]) -> None:
+            try:
+                if distinct[key].HasField("grant"):
+                    raise Forbidden(f"a running task may not call {method}; it reaches tasks through its owner")
+                found[key] = await self.identify(peer, distinct[key], method, terms)
+            except CoordinatorError as error:
+                found[key] = error
+                if audits:
+                    audit_refusal(_name(peer), method, error)
+
+        keys = [(each.token, each.grant, each.is_webhook) for each in credentials]
+        distinct = dict(zip(keys, credentials, strict=True))
+        found: dict[tuple[str, bytes, bool], Caller | CoordinatorError] = {}
+        if len(unverified := list(distinct)) == 1:
+            await identify(unverified.pop())
+        for start in range(0, len(unverified), VERIFIED_TOGETHER):  # Unknown tokens wait for the same fetch.
+            await asyncio.gather(*map(identify, unverified[start : start + VERIFIED_TOGETHER]))
+        return [found[key] for key in keys]
+
+    async def _attempt(self, peer: Identity | None, signed: bytes) -> Caller:
+        holder = peer.id if peer else ""
+        if peer is None:
+            with suppress(DecodeError):
+                holder = Grant.FromString(signed[:-SIGNATURE_BYTES]).instance_id
+        grant = self._grants.verify(signed, holder)
+        definition = (await self._catalog.get(lambda catalog: grant.task_name in catalog.tasks)).tasks.get(
+            grant.task_name
+        )
+        if definition and peer and peer.role is Role.INSTANCE:
+            # It can take a task that a shard worker has registered, without registering anything itself.
+            require_cross_user(holder, definition, self._settings.pool(grant.pool))
+        limit = model.CLASSES[grant.priority_max].name if grant.priority_max else ""
+        scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user), limit)
+        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation)
+
+
+def audit_refusal(caller_name: str, method: str, error: CoordinatorError) -> None:
+    """Audit an error that fails one item of a batch, if it is a refusal. The interceptor sees only failed calls."""
+    if isinstance(error, Forbidden | Unauthenticated):
+        audit.refused(caller_name, f"TaskService/{method}", str(error))
+
+
+def _name(peer: Identity | None) -> str:
+    return f"{peer.role.value}/{peer.id}" if peer else "anonymous"

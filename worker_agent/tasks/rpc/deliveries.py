@@ -1,0 +1,61 @@
+"""Remember the events that webhooks have delivered, for longer than their tasks are kept.
+
+    event/DIGEST         the id of the event's task
+    expiry/TIME/DIGEST   empty; for deletion in order of time
+
+An event is recorded after its task is durable and before the sender gets a reply. Until then the task's own record
+detects a redelivery. The rows belong to system keys, so no history budget evicts them, and a replay does not bring an
+erased user back. Each new event deletes a few expired ones.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, WriteRequest
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model import Clock
+from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.rpc.masters import new_request_id
+
+_PREFIX = f"{JOURNAL_PREFIX}webhook/"
+EVENT, EXPIRY = f"{_PREFIX}event/", f"{_PREFIX}expiry/"
+DELETED_MAX = 4
+
+
+class Deliveries:
+    """`send` makes a state request."""
+
+    def __init__(self, send: Callable[[Any], Awaitable[Any]], clock: Clock) -> None:
+        self._send = send
+        self._clock = clock
+
+    async def find_task(self, submission: TaskSubmission) -> str:
+        """Return the id of the task that an earlier delivery made, or "". Raises the errors of the state client."""
+        owner, digest = _locate(submission)
+        request = ReadRequest(user=owner, keys=[EVENT + digest], include_hidden=True)
+        return b"".join(each.value for each in (await self._send(request)).items).decode()
+
+    async def record(self, submission: TaskSubmission, task_id: str) -> None:
+        """Remember a delivery for `submission.remember_s`. Raises the errors of the state client."""
+        (owner, digest), now_ms = _locate(submission), self._clock.wall_ms()
+        write = WriteRequest(user=owner, request_id=new_request_id(), include_hidden=True)
+        rows: dict[str, bytes | None] = {}
+        oldest = await self._send(ScanRequest(user=owner, prefix=EXPIRY, limit=DELETED_MAX, include_hidden=True))
+        for item in oldest.items:
+            if item.key < f"{EXPIRY}{now_ms:014d}":
+                rows[item.key] = rows[EVENT + item.key.rpartition("/")[2]] = None
+        expires_ms = round(min(now_ms + 1000 * submission.remember_s, 10**14 - 1))
+        rows |= {EVENT + digest: task_id.encode(), f"{EXPIRY}{expires_ms:014d}/{digest}": b""}
+        for key, value in rows.items():
+            write.mutations.append(Mutation(key=key, delete=True) if value is None else Mutation(key=key, put=value))
+        await self._send(write)
+
+
+def _locate(submission: TaskSubmission) -> tuple[str, str]:
+    """Return one of 256 system keys, and the event's digest. A task can be renamed, so its name is not part of it."""
+    digest = hashlib.sha256(json.dumps([submission.user, submission.idempotency_key]).encode()).hexdigest()[:32]
+    return _PREFIX + digest[:2], digest

@@ -1,0 +1,153 @@
+"""Serve one FollowTasks stream: all results and output that one peer waits for, with everything new in one frame."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+from coordinator.api.v1.task_pb2 import FollowTasksRequest, FollowTasksResponse, TaskCredential, TaskSubscription
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks import model
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.output import Follower
+from worker_agent.tasks.rpc.callers import Caller
+
+SUBSCRIPTIONS_MAX = 1_000_000
+RECHECK_S = 1.0
+"""A token that is revoked, or expires, gets no output after this long and no result at all."""
+Identify = Callable[[Sequence[TaskCredential], str], Awaitable[list[Caller | CoordinatorError]]]
+
+
+@dataclass(slots=True)
+class _Subscription:
+    number: int
+    caller: Caller
+    credential: TaskCredential
+    method: str
+    """The call whose rights it needs."""
+    checked_s: float
+
+
+class FollowStream:
+    """The server's end of a stream."""
+
+    def __init__(self, owners: Owners, identify: Identify) -> None:
+        self._owners = owners
+        self._identify = identify
+        self._loop = asyncio.get_running_loop()
+        self._subscriptions: dict[Follower, _Subscription] = {}
+        self._followers: dict[int, Follower] = {}
+        self._due: dict[Follower, None] = {}
+        self._refusals = FollowTasksResponse()
+        self._has_news = asyncio.Event()
+
+    async def serve(
+        self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
+    ) -> None:
+        """Run until the peer ends the stream or the worker stops."""
+        ends = [asyncio.create_task(self._read(requests)), asyncio.create_task(self._owners.closed.wait())]
+        for each in ends:
+            each.add_done_callback(lambda _: self._has_news.set())
+        try:
+            while not (done := [each for each in ends if each.done()]):
+                await self._has_news.wait()
+                self._has_news.clear()
+                if (response := await self._collect()).updates:
+                    await write(response)
+                if self._due:
+                    await asyncio.sleep(0)
+            done[0].result()
+            raise NotPrimary(f"worker {self._owners.worker_id} has ended the stream")
+        finally:
+            for each in ends:
+                each.cancel()
+            for follower in self._subscriptions:
+                follower.close()
+
+    def _wake(self, follower: Follower) -> None:
+        self._due[follower] = None
+        self._has_news.set()
+
+    async def _read(self, requests: AsyncIterator[FollowTasksRequest]) -> None:
+        async for request in requests:
+            if len(request.subscriptions) > model.BATCH_TASKS_MAX or len(self._followers) > SUBSCRIPTIONS_MAX:
+                raise InvalidRequest(f"too many subscriptions; send at most {model.BATCH_TASKS_MAX} in one request")
+            for method, wants_output in (("WaitTasks", False), ("StreamTask", True)):
+                if sent := [each for each in request.subscriptions if each.HasField("after") == wants_output]:
+                    callers = await self._identify([each.credential for each in sent], method)
+                    for each, caller in zip(sent, callers, strict=True):
+                        self._subscribe(each, caller, method)
+            for number in request.ended:
+                self._end(number)
+
+    def _subscribe(self, sent: TaskSubscription, caller: Caller | CoordinatorError, method: str) -> None:
+        self._end(sent.number)
+        owner = None
+        try:
+            if isinstance(caller, CoordinatorError):
+                raise caller
+            if (owner := self._owners.node.owner_at(model.task_hash(sent.id))) is None:
+                raise NotPrimary(f"worker {self._owners.worker_id} does not own task {sent.id}")
+            self._owners.driver.apply(self._follow, owner, sent, caller, method)
+        except CoordinatorError as error:
+            if owner is None or owner.is_closed:
+                self._refuse(sent.number, error)
+            else:  # A former owner must not report a task as unknown.
+                gate = self._owners.driver.settle(owner.gate_of(sent.id))
+                gate.add_done_callback(lambda done, error=error: self._refuse(sent.number, done.exception() or error))  # type: ignore[misc]
+
+    def _follow(self, owner: Owner, sent: TaskSubscription, caller: Caller, method: str) -> None:
+        home, row = caller.find(owner, sent.id)
+        follower = self._followers[sent.number] = Follower(
+            home, row, sent.after if sent.HasField("after") else None, self._wake
+        )
+        checked_s = self._loop.time() if sent.credential.HasField("token") else math.inf
+        self._subscriptions[follower] = _Subscription(sent.number, caller, sent.credential, method, checked_s)
+        follower.on_change()
+
+    def _refuse(self, number: int, error: CoordinatorError) -> None:
+        self._end(number)
+        self._refusals.updates.add(number=number, error=encode_error(error))
+        self._has_news.set()
+
+    def _end(self, number: int) -> None:
+        if follower := self._followers.pop(number, None):
+            follower.close()
+            del self._subscriptions[follower]
+
+    async def _collect(self) -> FollowTasksResponse:
+        due, self._due, now_s = list(self._due), {}, self._loop.time()
+        for follower in due:
+            each = self._subscriptions.get(follower)
+            if each and (now_s >= each.checked_s + RECHECK_S or (follower.has_ended and each.checked_s < math.inf)):
+                each.checked_s, (caller,) = now_s, await self._identify([each.credential], each.method)
+                if isinstance(caller, CoordinatorError):
+                    self._refuse(each.number, caller)
+        response, self._refusals = self._refusals, FollowTasksResponse()
+        try:
+            self._owners.driver.apply(self._pull, due, response)
+        except CoordinatorError:  # The owners were discarded, which has woken their followers again.
+            del response.updates[-1:]
+        return response
+
+    def _pull(self, due: list[Follower], response: FollowTasksResponse) -> None:
+        size_bytes = 0
+        for follower in due:
+            if (each := self._subscriptions.get(follower)) is None:
+                continue
+            if size_bytes >= model.BATCH_BYTES:
+                self._wake(follower)
+                continue
+            follower.pull(update := response.updates.add())
+            if not (update_bytes := update.ByteSize()):
+                del response.updates[-1]
+                continue
+            update.number, size_bytes = each.number, size_bytes + update_bytes
+            if follower.has_ended:
+                self._end(each.number)
+                if update.HasField("task"):
+                    each.caller.redact(update.task)

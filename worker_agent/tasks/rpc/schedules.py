@@ -1,0 +1,160 @@
+"""ScheduleService: read and change a user's schedules for a client or a gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from coordinator.api.v1 import schedule_pb2, schedule_pb2_grpc
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.api.v1.task_pb2 import Task, TaskCredential
+from coordinator.common.model.errors import Forbidden, InvalidRequest, VersionConflict
+from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
+from coordinator.common.model.scope import Scope
+from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.runtime.grpc.handlers import Context
+from coordinator.common.tls.interceptor import caller_of
+from coordinator.features.schedules import model
+from coordinator.features.schedules import status as decide
+from coordinator.features.schedules.status import Rows
+from coordinator.features.tasks.model import parse_priority
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.state.generation import being_erased
+from worker_agent.state.writes import check_user
+from worker_agent.tasks.owner import schedules
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.schedules import calculate, replace_rows
+from worker_agent.tasks.rpc.callers import Callers
+
+_NO_ROW = f"{JOURNAL_PREFIX}none"
+
+
+class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
+    """The methods are documented in schedule.proto. `send` makes a state request on this worker."""
+
+    def __init__(
+        self, owners: Owners, send: Callable[[Any], Awaitable[Any]], router: TaskRouter, callers: Callers
+    ) -> None:
+        self._owners = owners
+        self._send = send
+        self._router = router
+        self._callers = callers
+
+    async def _scope(self, user: str, token: str, context: Context) -> Scope:
+        """Authorize a call. A token that may submit tasks may also manage their schedules."""
+        scope = (await self._callers.identify(caller_of(context), _credential(token), "SubmitTasks")).scope
+        check_user(user)
+        scope.check(user)
+        return scope
+
+    async def PutSchedule(
+        self, request: schedule_pb2.PutScheduleRequest, context: Context
+    ) -> schedule_pb2.PutScheduleResponse:
+        user, name, sent = request.user, request.name, request.definition
+        scope = await self._scope(user, request.token, context)
+        model.check_name(name)
+        definition = ScheduleDefinition(
+            task=sent.task, arguments=sent.arguments or "{}", timing=sent.timing, priority=sent.priority
+        )
+        definition.DiscardUnknownFields()
+        await calculate(definition.timing, model.check_definition, definition)
+        check = decide.submission(user, name, definition)
+        check.idempotency_key, check.schedule, check.is_check = "", "", True
+        await self._router.on_behalf_of(lambda: _credential(request.token)).submit(check)
+        definition.priority_max = parse_priority(scope.priority_max)
+        while True:
+            ((old, _),) = await self._read(user, name)
+            if old.definition is not None and not scope.lists(old.definition.task):
+                raise Forbidden(f"schedule {name!r} runs a task that the token does not list; use another name")
+            definition.changed_unix_ms = self._owners.node.dispatcher.clock.wall_ms()
+            if old.definition is None:  # A turn may have deleted it just now.
+                decide.adopt(user, old)
+            new = old._replace(definition=definition)
+            await calculate(definition.timing, decide.adopt, user, new)
+            new.status.is_paused |= request.pause
+            with suppress(VersionConflict):
+                await self._write(user, replace_rows(old, definition, new.status), [name], request.request_id)
+                return schedule_pb2.PutScheduleResponse(schedule=decide.describe(new))
+
+    async def ListSchedules(
+        self, request: schedule_pb2.ListSchedulesRequest, context: Context
+    ) -> schedule_pb2.ListSchedulesResponse:
+        user = request.user
+        found = await self._find(user, request.name, await self._scope(user, request.token, context))
+
+        return schedule_pb2.ListSchedulesResponse(schedules=map(decide.describe, found))
+
+    async def ChangeSchedules(
+        self, request: schedule_pb2.ChangeSchedulesRequest, context: Context
+    ) -> schedule_pb2.ChangeSchedulesResponse:
+        user = request.user
+        scope = await self._scope(user, request.token, context)
+        if bool(request.name) == request.all:
+            raise InvalidRequest("select schedules either by name or with `all`")
+        if not request.action or request.action not in schedule_pb2.ScheduleAction.values():
+            raise InvalidRequest(f"invalid action {request.action}; use DELETE, PAUSE or RESUME")
+        while True:
+            found = await self._find(user, request.name, scope)
+            if request.action != schedule_pb2.SCHEDULE_ACTION_DELETE:
+                found = [each for each in found if each.definition is not None]
+            mutations = [mutation for each in found for mutation in await self._change(user, each, request.action)]
+            with suppress(VersionConflict):
+                # Write even if nothing matched. The request id then keeps a late copy from changing a newer schedule.
+                mutations = mutations or [Mutation(key=_NO_ROW, delete=True)]
+                await self._write(user, mutations, [each.name for each in found], request.request_id)
+                return schedule_pb2.ChangeSchedulesResponse(count=len(found))
+
+    async def _change(self, user: str, rows: Rows, action: schedule_pb2.ScheduleAction.ValueType) -> list[Mutation]:
+        status = rows.status
+        if action == schedule_pb2.SCHEDULE_ACTION_DELETE:
+            decide.adopt(user, rows._replace(definition=None))
+            return replace_rows(rows, None, status if decide.has_open_run(status) else None)
+        if action == schedule_pb2.SCHEDULE_ACTION_RESUME and status.is_paused and not status.timing.at_unix_ms:
+            now_ms = self._owners.node.dispatcher.clock.wall_ms()
+            status.next_unix_ms = await calculate(
+                status.timing, model.time_after, user, rows.name, status.timing, now_ms
+            )
+        status.is_paused = action == schedule_pb2.SCHEDULE_ACTION_PAUSE
+        return replace_rows(rows, rows.definition, status)
+
+    async def _write(self, user: str, mutations: list[Mutation], names: list[str], request_id: str) -> None:
+        """Write through the State API, whose request ids make a retry apply once. Raises VersionConflict."""
+        mutations += [Mutation(key=decide.timer_key(name, 0), put=b"") for name in names]
+        request_id = request_id or new_request_id()
+        await self._send(WriteRequest(user=user, mutations=mutations, request_id=request_id, include_hidden=True))
+
+    async def _read(self, user: str, name: str) -> list[tuple[Rows, Task | None]]:
+        """Return one schedule by name, or all if that is empty, each with the end of its run if its status lacks it."""
+        owner, driver = await self._owners.at(key_hash(user)), self._owners.driver
+        home = driver.apply(owner.home, user)
+
+        def read() -> list[tuple[Rows, Task | None]]:
+            if home.generation.is_erasing:
+                raise being_erased(user)
+            found = [schedules.read_rows(home, each) for each in ([name] if name else schedules.names_of(home))]
+            return [
+                (each, schedules.final_record(home, each.status) if decide.has_open_run(each.status) else None)
+                for each in found
+            ]
+
+        return await driver.ask(home, read)
+
+    async def _find(self, user: str, name: str, scope: Scope) -> list[Rows]:
+        """Return schedules within a scope as their next visit will leave them: one by name, or all if it is empty."""
+        if name:
+            model.check_name(name)
+        found = []
+        for rows, ended in await self._read(user, name):
+            if (task := (rows.definition or rows.status.finished).task) and scope.lists(task):
+                if rows.definition is not None and not decide.is_adopted(rows):
+                    await calculate(rows.definition.timing, decide.adopt, user, rows)
+                if ended is not None:
+                    await calculate(rows.status.timing, decide.finish, user, rows, ended)
+                found.append(rows)
+        return found
+
+
+def _credential(token: str) -> TaskCredential:
+    return TaskCredential(token=token) if token else TaskCredential()

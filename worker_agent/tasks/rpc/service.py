@@ -1,0 +1,377 @@
+"""TaskService and DispatchService. A request that `is_routed` is answered here; any other is passed on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sized
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    NotPrimary,
+    OutcomeUnknown,
+    Refused,
+    TaskNotFound,
+)
+from coordinator.common.model.keys import key_hash
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.grpc.handlers import Context
+from coordinator.common.tls.authorization import STATE_CONTENTS
+from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.features.tasks import model
+from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.waits import check_signal
+from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.owner import queries, retention
+from worker_agent.tasks.owner.host import Owners, ranges_of
+from worker_agent.tasks.owner.jobs import connect
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.rows import PAGE_ROWS, Home
+from worker_agent.tasks.rpc.callers import Caller, Callers
+from worker_agent.tasks.rpc.following import FollowStream
+from worker_agent.tasks.rpc.intake import Intake
+from worker_agent.tasks.rpc.terms import confine_address, confine_frame
+
+T = TypeVar("T")
+PARSED_HERE_BYTES = 2 << 10
+"""A larger signal is checked off the loop that serves shards."""
+UNSENT_BYTES_MAX = 32 << 20
+"""An instance's frames are not read while it leaves this much unread."""
+CONCURRENT_CALLS = 50
+
+
+class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
+    """The gRPC interface of a worker's owners. The methods are documented in task.proto and dispatch.proto.
+
+    `instance_weight` returns the weight that the masters have for an instance.
+    """
+
+    def __init__(
+        self,
+        owners: Owners,
+        router: TaskRouter,
+        callers: Callers,
+        intake: Intake,
+        instance_weight: Callable[[str], float],
+    ) -> None:
+        self._owners = owners
+        self._driver = owners.driver
+        self._router = router
+        self._callers = callers
+        self._intake = intake
+        self._instance_weight = instance_weight
+        self._listing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def _caller(self, request: Any, context: Context, method: str) -> Caller:
+        _check_not_routed(request, [request.credential])
+        (caller,) = await self._callers.identify_each(caller_of(context), [request.credential], method, audits=False)
+        if isinstance(caller, CoordinatorError):
+            raise caller
+        return caller
+
+    async def _with_task(
+        self, caller: Caller, task_id: str, action: Callable[[Home, TaskRow], T], *, is_change: bool = False
+    ) -> T:
+        """Apply a function to a task that the caller may know of, and return once its result is durable."""
+        owner = await self._owners.at(model.task_hash(task_id))
+        if is_change:
+            self._owners.check_writable(owner)
+        home = self._driver.apply(owner.gate_of, task_id)
+        return await self._driver.ask(home, lambda: action(*caller.find(owner, task_id)), is_change=is_change)
+
+    async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
+        _check_count(request.tasks)
+        if request.is_routed:
+            peer, terms = caller_of(context), terms_of_caller(context)
+            outcomes = await self._intake.submit(request, peer, terms, context.time_remaining())
+            return task_pb2.SubmitTasksResponse(outcomes=outcomes)
+        _check_not_routed(request, (each.credential for each in request.tasks))
+        caller = await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "SubmitTasks")
+        for submission in (tasks := list(request.tasks)):
+            caller.check_origin(submission)
+        return task_pb2.SubmitTasksResponse(
+            outcomes=[
+                task_pb2.SubmitOutcome(error=encode_error(each)) if isinstance(each, CoordinatorError) else each
+                for each in await self._router.submit_many(tasks)
+            ]
+        )
+
+    async def GetTask(self, request: task_pb2.GetTaskRequest, context: Context) -> task_pb2.GetTaskResponse:
+        caller = await self._caller(request, context, "GetTask")
+        if not request.is_routed:
+            return await self._router.call(request.id, "GetTask", request)  # type: ignore[no-any-return]
+
+        def describe(home: Home, row: TaskRow) -> task_pb2.Task:
+            return queries.describe(home, row if request.is_stage else home.owner.current(home, row), request.id)
+
+        task = await self._with_task(caller, request.id, describe)
+        if request.adds_descendants:
+            task.tokens, task.output_tokens = await self._total_tokens(request.id)
+        return task_pb2.GetTaskResponse(task=caller.redact(task))
+
+    async def _total_tokens(self, task_id: str) -> tuple[float, float]:
+        """Add up the tokens of all stages of a task and of their descendants, except for detached ones."""
+        tokens, output_tokens, pending = 0.0, 0.0, [(task_id, "")]
+        owner = await self._owners.at(place := model.task_hash(task_id))
+
+        async def visit(each_id: str, after: str) -> tuple[float, float]:
+            with suppress(TaskNotFound):  # It was refused, or has been deleted.
+                if model.task_hash(each_id) != place:
+                    return await self._router.total_tokens(each_id)
+                home, row = self._driver.apply(owner.find, each_id)
+                page = self._driver.apply(queries.children_of, home, row, after)
+                pending.extend((child_id, "") for child_id, is_counted in page if is_counted)
+                pending.extend([(each_id, page[-1][0])] if len(page) == PAGE_ROWS else [])
+                if not after:
+                    pending.extend([(row.task.next_task_id, "")] if row.task.next_task_id else [])
+                    return row.task.tokens, row.task.output_tokens
+            return 0, 0
+
+        while batch := pending[-CONCURRENT_CALLS:]:
+            del pending[-CONCURRENT_CALLS:]
+            for total, output in await asyncio.gather(*(visit(*each) for each in batch)):
+                tokens, output_tokens = tokens + total, output_tokens + output
+        return tokens, output_tokens
+
+    async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
+        caller = await self._caller(request, context, "ReadJournal")
+
+        def read(home: Home, row: TaskRow) -> task_pb2.ReadJournalResponse:
+            if caller.scope.user is not None:  # They hold the application's prompts, tool results and tracebacks.
+                raise Forbidden("a user's token may not read steps and logs; use a service token")
+            return queries.read_journal(home, row, request.log, request.after)
+
+        if request.is_routed:
+            page = await self._with_task(caller, request.id, read)
+        else:
+            page = await self._router.read_journal(request.id, request.log, request.after)
+        if request.credential.WhichOneof("kind") or ((peer := caller_of(context)) and peer.role not in STATE_CONTENTS):
+            for entry in page.entries:
+                if entry.kind in ("inputs", "value"):  # Copies of state, which this caller may not read.
+                    entry.value = ""
+        return page
+
+    async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
+        caller = await self._caller(request, context, "CancelTask")
+        if not request.is_routed:
+            return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
+
+        def cancel(home: Home, row: TaskRow) -> task_pb2.Task:
+            home.owner.cancel(home, row)
+            return queries.describe(home, home.owner.current(home, row), request.id)
+
+        task = await self._with_task(caller, request.id, cancel, is_change=True)
+        return task_pb2.CancelTaskResponse(task=caller.redact(task))
+
+    async def SignalTask(self, request: task_pb2.SignalTaskRequest, context: Context) -> task_pb2.SignalTaskResponse:
+        caller = await self._caller(request, context, "SignalTask")
+        if request.signal.ByteSize() > PARSED_HERE_BYTES:
+            await asyncio.to_thread(check_signal, request.signal)
+        else:
+            check_signal(request.signal)
+        if request.is_routed:
+            await self._with_task(
+                caller, request.id, lambda home, row: home.owner.signal(home, row, request.signal), is_change=True
+            )
+        else:
+            await self._router.signal(request.id, request.signal)
+        return task_pb2.SignalTaskResponse()
+
+    async def FollowTasks(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
+        self, request_iterator: AsyncIterator[task_pb2.FollowTasksRequest], context: Context
+    ) -> None:
+        identify = partial(self._callers.identify_each, caller_of(context), terms=terms_of_caller(context))
+        await FollowStream(self._owners, identify).serve(request_iterator, context.write)
+
+    async def WaitTasks(
+        self, request: task_pb2.WaitTasksRequest, context: Context
+    ) -> AsyncIterator[task_pb2.WaitTasksResponse]:
+        _check_count(request.ids)
+        await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "WaitTasks")
+
+        async def wait(task_id: str) -> task_pb2.WaitTasksResponse:
+            try:
+                return task_pb2.WaitTasksResponse(tasks=[await self._router.wait(task_id)])
+            except CoordinatorError as error:
+                return task_pb2.WaitTasksResponse(errors={task_id: encode_error(error)})
+
+        waits = [asyncio.create_task(wait(task_id)) for task_id in set(request.ids)]
+        try:
+            for each in asyncio.as_completed(waits):
+                yield await each
+        finally:
+            for task in waits:
+                task.cancel()
+
+    async def StreamTask(
+        self, request: task_pb2.StreamTaskRequest, context: Context
+    ) -> AsyncGenerator[task_pb2.StreamTaskResponse, None]:
+        await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "StreamTask")
+        async with aclosing(self._router.stream(request.id, request.after)) as updates:
+            async for update in updates:
+                task = update.task if update.HasField("task") else None
+                yield task_pb2.StreamTaskResponse(output=update.output, task=task)
+
+    async def ListTasks(self, request: task_pb2.ListTasksRequest, context: Context) -> task_pb2.ListTasksResponse:
+        caller = await self._caller(request, context, "ListTasks")
+        if not request.is_routed:
+            return await self._router.list_tasks(request)
+        owners = [await self._owners.at(key_hash(request.user))] if request.user else await self._owners.confirmed()
+        if caller.scope.user is None:
+            return await self._list(owners, request, caller)
+        # A listing can read thousands of records, so one user gets one at a time.
+        async with self._listing.setdefault(caller.scope.user, asyncio.Lock()):
+            return await self._list(owners, request, caller)
+
+    async def _list(
+        self, owners: list[Owner], request: task_pb2.ListTasksRequest, caller: Caller
+    ) -> task_pb2.ListTasksResponse:
+        page: task_pb2.ListTasksResponse = task_pb2.ListTasksResponse(ranges=ranges_of(owners))
+        steps = queries.list_tasks(owners, request, caller.scope, page)
+        while self._driver.apply(next, steps, page) is not page:
+            await asyncio.sleep(0)
+            if any(each.is_closed for each in owners):
+                raise NotPrimary("a shard has got another owner during the listing")
+        homes = {each.gate for each in owners}
+        for task in page.tasks:
+            place = model.task_hash(caller.redact(task).id)
+            homes.update(each.gate_of(task.id) for each in owners if each.first_hash <= place <= each.last_hash)
+        await asyncio.gather(*map(self._driver.settle, homes))
+        return page
+
+    async def ResolveDeadLetters(
+        self, request: task_pb2.ResolveDeadLettersRequest, context: Context
+    ) -> task_pb2.ResolveDeadLettersResponse:
+        caller = await self._caller(request, context, "ResolveDeadLetters")
+        if not request.is_routed:
+            return task_pb2.ResolveDeadLettersResponse(count=await self._router.resolve_dead_letters(request))
+        response, refusals = task_pb2.ResolveDeadLettersResponse(), list[Refused]()
+
+        def resolve(home: Home, row: TaskRow) -> None:
+            if (row := home.owner.current(home, row)).task.state in model.REPLAYABLE_STATES:
+                try:
+                    (retention.delete if request.drop else home.owner.replay)(home, row)
+                    response.count += 1
+                except Refused as error:
+                    refusals.append(error)
+                home.cut()
+
+        for task_id in request.ids:
+            await self._with_task(caller, task_id, resolve, is_change=True)
+        if request.all:
+            queries.check_queue(request.queue)
+            response.ranges.extend(ranges_of(owners := await self._owners.confirmed()))
+            kind = "expired" if request.expired else "failed"
+
+            def resolve_page(home: Home, after: str) -> str:
+                rows, after = queries.indexed_rows(home, kind, after)
+                for row in rows:
+                    if request.pool in ("", row.task.pool) and request.queue in (
+                        "",
+                        model.CLASSES[row.task.priority].queue,
+                    ):
+                        resolve(home, row)
+                return after
+
+            async def resolve_home(home: Home) -> None:
+                after = await self._driver.ask(home, partial(resolve_page, home, ""), is_change=True)
+                while after:
+                    after = await self._driver.ask(home, partial(resolve_page, home, after), is_change=True)
+
+            homes = [home for owner in owners for home in owner.homes.values() if queries.has_tasks(home, kind)]
+            for start in range(0, len(homes), CONCURRENT_CALLS):
+                await asyncio.gather(*map(resolve_home, homes[start : start + CONCURRENT_CALLS]))
+        if refusals:
+            raise refusals[0]
+        return response
+
+    async def GetPoolStats(
+        self, request: task_pb2.GetPoolStatsRequest, context: Context
+    ) -> task_pb2.GetPoolStatsResponse:
+        if not request.is_routed:
+            return await self._router.stats(request.pool)
+        ranges = ranges_of(await self._owners.confirmed())
+        pools = [each for each in self._owners.stats() if request.pool in ("", each.pool)]
+        return task_pb2.GetPoolStatsResponse(pools=pools, ranges=ranges)
+
+    async def Deliver(self, request: dispatch_pb2.DeliverRequest, context: Context) -> dispatch_pb2.DeliverResponse:
+        return dispatch_pb2.DeliverResponse(replies=await self._intake.apply_letters(request.key_hash, request.letters))
+
+    async def GetTaskStatuses(
+        self, request: dispatch_pb2.GetTaskStatusesRequest, context: Context
+    ) -> dispatch_pb2.GetTaskStatusesResponse:
+        _check_count(request.ids)
+        return dispatch_pb2.GetTaskStatusesResponse(tasks=await self._intake.local_statuses(request.ids))
+
+    async def Attach(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
+        self, request_iterator: AsyncIterator[dispatch_pb2.InstanceFrame], context: Context
+    ) -> None:
+        frames, node = aiter(request_iterator), self._owners.node
+        if (first := await anext(frames, None)) is None or not (hello := first.hello).instance_id:
+            raise InvalidRequest("the first frame must have a hello")
+        if (caller := caller_of(context)) and caller.id != hello.instance_id:
+            raise Forbidden(f"{caller.uri} may not attach as instance {hello.instance_id!r}")
+        terms, has_frame, is_drained = terms_of_caller(context), asyncio.Event(), asyncio.Event()
+        confine_address(hello, terms, context.peer())
+        wake = has_frame.set
+        instance = self._driver.apply(node.connect, hello, terms is not None and not terms.holds_shards, wake)
+
+        async def read() -> None:
+            frame: dispatch_pb2.InstanceFrame | None = first
+            while frame is not None and instance.wake is wake:
+                if instance.is_stateless:
+                    if names := {each.pool for each in frame.offers}:
+                        await self._router.catalog.get(lambda catalog: names <= {*catalog.pools})
+                    confine_frame(frame, instance.id, terms, self._instance_weight(instance.id), node.context.catalog)
+                if instance.wake is wake:
+                    self._driver.apply(node.on_frame, instance, frame)
+                while instance.unsent_bytes > UNSENT_BYTES_MAX:
+                    is_drained.clear()
+                    await is_drained.wait()
+                frame = await anext(frames, None)
+
+        ends = [asyncio.create_task(read()), asyncio.create_task(self._owners.closed.wait())]
+        for each in ends:
+            each.add_done_callback(lambda _: has_frame.set())
+        verifying = asyncio.create_task(_verify_address(instance, hello))
+        try:
+            while instance.wake is wake and not (ends[0].done() or ends[1].done()):
+                has_frame.clear()
+                if (frame := instance.take_frame()) is None:
+                    is_drained.set()
+                    await has_frame.wait()
+                else:
+                    await context.write(frame)
+            if ends[0].done():
+                ends[0].result()
+            raise OutcomeUnknown(f"worker {self._owners.worker_id} has ended the stream")
+        finally:
+            for task in (*ends, verifying):
+                task.cancel()
+            if instance.wake is wake:
+                self._driver.apply(node.disconnect, instance)
+
+
+async def _verify_address(instance: Instance, hello: dispatch_pb2.InstanceHello) -> None:
+    """Note an instance's address once it has accepted a connection. A wrong or filtered one then proves nothing."""
+    with suppress(OSError, ValueError, InvalidRequest):
+        if hello.address and (address := await connect(hello.address)) and instance.incarnation == hello.incarnation:
+            instance.address = address
+
+
+def _check_not_routed(request: Any, credentials: Iterable[task_pb2.TaskCredential]) -> None:
+    """Refuse a credential in a call that this worker would pass on with its own authority."""
+    if not request.is_routed and any(each.WhichOneof("kind") for each in credentials):
+        raise InvalidRequest("the request has a credential but not `is_routed`; send it to the task's owner")
+
+
+def _check_count(items: Sized) -> None:
+    if len(items) > model.BATCH_TASKS_MAX:
+        raise InvalidRequest(f"the request has {len(items)} tasks; send at most {model.BATCH_TASKS_MAX} per call")
