@@ -332,6 +332,9 @@ class ModelReader:
         ]
         return found[:limit]
 
+    def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
+        return [item for item in reversed(self.scan(user, "", prefix, 1 << 30)) if item.key < before_key][:limit]
+
     def _keys(self, user: str) -> immutables.Map[bytes, tuple[int, bytes | None]]:
         self.store._check()
         name = user.encode()

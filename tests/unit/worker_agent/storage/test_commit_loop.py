@@ -65,6 +65,7 @@ def read_everything(reader: Reader) -> list[object]:
     for user in USERS:
         results += [reader.get(user, KEYS[::-1]), reader.size(user), reader.keys(user, 2), reader.users(user, 1)]
         results += [reader.scan(user, "", "", 2), reader.scan(user, "a/2", "a/", 9), reader.request(user, "r1")]
+        results += [reader.scan_back(user, "z", "", 2), reader.scan_back(user, "a/2", "a/", 9)]
     return results
 
 

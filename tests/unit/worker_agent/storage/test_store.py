@@ -128,6 +128,9 @@ def test_reads_return_only_applied_records(store: ShardStore) -> None:
     assert [item.key for item in reader.scan("ann", "a/\U0001f600", "a", 10)] == ["a/\U0001f600"]
     assert [item.key for item in reader.scan("ann", "a", "", 2)] == ["a", "a/\u00ff"]
     assert reader.scan("ann", "z", "a", 10) == []
+    assert [item.key for item in reader.scan_back("ann", "b", "", 2)] == ["a/\U0001f600", "a/\u00ff"]
+    assert [item.key for item in reader.scan_back("ann", "z", "a/", 10)] == ["a/\U0001f600", "a/\u00ff"]
+    assert reader.scan_back("ann", "a/", "a/", 10) == []
     assert reader.get("ann", ["\u00e9", "no", "b"]) == [StateItem("\u00e9", b"", 1), StateItem("b", b"1", 1)]
     store.append([record(2, "ann", {"a": None, "b": b"333"}, request_id="r2")])
     assert reader.get("ann", ["a"]) == [StateItem("a", b"22", 1)]
