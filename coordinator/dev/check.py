@@ -19,7 +19,7 @@ from coordinator.api.conversion import from_proto
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.common.model import key_hash
 from coordinator.dev.app import EXAMPLE_APP
-from coordinator.dev.conversations import USERS, Questions, converse_during
+from coordinator.dev.conversations import USER_NAMES, USERS, Questions, converse_during
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import READY_TIMEOUT_S, active_workers, is_replicated, wait_serving, with_example_jobs
@@ -232,8 +232,8 @@ class Check:
         )
 
     def hold_conversations(self) -> str:
-        """Verify that conversations survive the simultaneous loss of the leader and their dispatcher's worker."""
-        leader, worker = self._leader(), wait_until(self._dispatcher, READY_TIMEOUT_S, "the pool has a dispatcher")
+        """Verify that conversations survive the simultaneous loss of the leader and a worker that owns some."""
+        leader, worker = self._leader(), wait_until(self._owner, READY_TIMEOUT_S, "the first user has an owner")
 
         def kill() -> None:
             self._cluster.kill(worker)
@@ -241,7 +241,7 @@ class Check:
 
         messages = converse_during(self._client, kill)
         return (
-            f"{USERS} users sent {messages:,} messages; dispatcher {worker} and leader {leader} killed meanwhile\n"
+            f"{USERS} users sent {messages:,} messages; worker {worker} and leader {leader} killed meanwhile\n"
             "every message and its reply is in its user's history exactly once and in order"
         )
 
@@ -253,9 +253,8 @@ class Check:
             "each got its own signal, and wrote exactly once before and after the wait"
         )
 
-    def _dispatcher(self) -> str:
-        pools = self._client.pools.list(pool=self._client.tasks.catalog().tasks["chat"].pool)
-        return next((worker for pool in pools for worker in pool.dispatchers), "")
+    def _owner(self) -> str:
+        return self._client.shards.locate(USER_NAMES[:1]).locations[0].primary
 
     def _sample_replicas(self, done: threading.Event) -> int:
         """Verify the replica counts repeatedly until `done` is set, and return the number of samples."""

@@ -19,7 +19,7 @@ from coordinator.features.tasks.client import TaskHandle
 USERS = 12
 BURST = 4
 """Messages sent without waiting for a reply, so that their order depends on the cluster."""
-_USER_NAMES = [f"user-{number}" for number in range(USERS)]
+USER_NAMES = [f"user-{number}" for number in range(USERS)]
 
 
 class Questions:
@@ -32,7 +32,7 @@ class Questions:
 
     def ask(self) -> None:
         """Start the tasks, and return when all of them wait."""
-        for user in _USER_NAMES:
+        for user in USER_NAMES:
             self._tasks[user] = self._client.tasks.submit("confirm", {"question": f"May I, {user}?"}, user=user)
         self._wait_until_waiting()
         self._asked_s = time.monotonic()
@@ -55,7 +55,7 @@ class Questions:
 
 def converse_during(client: ClusterClient, fault: Callable[[], None]) -> int:
     """Hold conversations before, during and after `fault`, verify the histories, and return the number of messages."""
-    transcripts: dict[str, list[str]] = {user: [] for user in _USER_NAMES}
+    transcripts: dict[str, list[str]] = {user: [] for user in USER_NAMES}
     done = threading.Event()
 
     def converse(user: str) -> None:

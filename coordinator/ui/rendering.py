@@ -17,8 +17,7 @@ from coordinator.ui.period import RANGES_S
 
 _WORDS_BY_TONE = {
     "good": "ok, healthy, active, succeeded, done, leader, safe",
-    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, forwarding, "
-    "sealing, in progress",
+    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, in progress",
     "warn": "warning, degraded, suspect, pending, paused, missed, expired, aborted, candidate, learner",
     "bad": "critical, emergency, unhealthy, unreachable, down, failed, timed out, lost, crashed, "
     "rejected, firing, unsafe",

@@ -1,7 +1,7 @@
 """Dashboard page loads in Chromium on a small and a large cluster, and the calls that open tabs send to the masters.
 
-The masters, the dashboard and the tasks are real. The large cluster has one replica per shard, and only the workers
-that hold a queue or the quota ledger are processes; the others have real sessions but no stores. A page load ends at
+The masters, the dashboard and the tasks are real. Three workers hold the shards. The large cluster's other workers
+are stateless, and have real sessions but no processes, because the pages ask every shard. A page load ends at
 the `load` event, before the charts are drawn.
 """
 
@@ -15,29 +15,24 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from immutables import Map
 from playwright.async_api import Page, async_playwright
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, SystemClock
-from coordinator.core.machine.state import State
-from coordinator.core.placement import Planner, ShardMap
+from coordinator.common.model import SystemClock
 from coordinator.dev.app import EXAMPLE_APP
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import with_example_jobs
-from coordinator.features.quotas.model import LEDGER_KEY
 from coordinator.features.tasks.client import TaskRequest
-from coordinator.features.tasks.model import partition_key
 from coordinator.ui.cache import REFRESH_S
 from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
 
 PATHS = ("/", "/workers", "/tasks", "/cron", "/scaling", "/quotas", "/alerts", "/events")
-SYSTEM_KEYS = (LEDGER_KEY, partition_key("gpt.0"), partition_key("default.0"))
-SIZES = ((3, ClusterConfig().placement.shards, 100), (100, 4_096, 100_000))
+SHARD_WORKERS = 3
+SIZES = ((3, ClusterConfig().placement.shards, 100), (100, 256, 100_000))
 """Workers, shards and waiting tasks."""
 ROUNDS = 3
 WINDOW_S = 10
@@ -52,27 +47,18 @@ def run(emit: Emit) -> None:
         emit(OURS, "large_over_small", load_ms / small[path, cache], "1", {"page": path, "cache": cache})
 
 
-def _system_workers(config: ClusterConfig) -> set[str]:
-    """Predict which workers the initial placement gives the system keys."""
-    count = config.placement.shards
-    shards = {n + 1: Shard(n + 1, (n << 64) // count, (n + 1 << 64) // count) for n in range(count)}
-    nodes = {each.id: Node(id=each.id, state=NodeState.ACTIVE) for each in config.workers}
-    state = State(settings=ClusterSettings(replicas=config.placement.replicas), nodes=Map(nodes), shards=Map(shards))
-    placed = dict(Planner(config.placement).assign_initial(state))
-    return {name for shard in ShardMap(shards.values()).locate_many(SYSTEM_KEYS) for name in placed[shard.id]}
-
-
 @asynccontextmanager
 async def _cluster(workers: int, shards: int, tasks: int) -> AsyncIterator[LocalCluster]:
     def configure(config: ClusterConfig) -> ClusterConfig:
-        # A real worker cannot replicate to a simulated one, and would keep the leader busy with repairs.
-        placement = replace(config.placement, shards=shards, replicas=1 if workers > 3 else 2)
-        return with_example_jobs(replace(config, placement=placement))
+        members = (
+            replace(each, app=EXAMPLE_APP) if index < SHARD_WORKERS else replace(each, stateless=True)
+            for index, each in enumerate(config.workers)
+        )
+        placement = replace(config.placement, shards=shards)
+        return with_example_jobs(replace(config, placement=placement, workers=tuple(members)))
 
     def fill() -> None:
         cluster.wait_ready(60)
-        if any(set(each.in_sync) - real for each in client.shards.locate(SYSTEM_KEYS).locations):
-            raise RuntimeError("some workers missed the initial placement; run the benchmark on an idle machine")
         wait_until(lambda: client.tasks.catalog().tasks, 60, "the app is registered")
         task = TaskRequest(name="think", arguments={"seconds": 0}, delay_s=3_000)
         for start in range(0, tasks, 5_000):
@@ -84,13 +70,10 @@ async def _cluster(workers: int, shards: int, tasks: int) -> AsyncIterator[Local
         LocalCluster(Path(scratch), workers=workers, change=configure) as cluster,
     ):
         config, client = cluster.config, cluster.client(timeout_s=60)
-        real = _system_workers(config) if workers > 3 else set(cluster.worker_ids)
         cluster.start(cluster.master_ids)
         cluster.wait_leader()
-        for name in real:
-            cluster.restart_with(name, "--app", EXAMPLE_APP)
-        wait_until(lambda: client.nodes.list().nodes, 60, "a worker registers")
-        others = tuple(each for each in config.workers if each.id not in real)
+        cluster.start(cluster.worker_ids[:SHARD_WORKERS])
+        others = config.workers[SHARD_WORKERS:]
         async with FakeWorkers(replace(config, workers=others), cluster.certificates):
             await asyncio.to_thread(fill)
             yield cluster

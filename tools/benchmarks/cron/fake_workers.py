@@ -28,6 +28,7 @@ class FakeWorker:
         self.welcomed = asyncio.Event()
         self._config = config
         self._node = types_pb2.Node(id=worker_id, weight=1.0, incarnation="played", grpc_address="127.0.0.1:1")
+        self._node.is_stateless = any(each.stateless for each in config.workers if each.id == worker_id)
         self._credentials: Credentials | None = daemon_credentials(config, Role.WORKER, worker_id)
         self._stream: MasterStream | None = None
         self._generation = 0

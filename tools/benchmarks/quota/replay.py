@@ -16,25 +16,24 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
+from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
+from coordinator.common.model.clock import ManualClock
 from coordinator.features.quotas.model import TTL_S_MAX
 from coordinator.features.quotas.policy import Policy, Rule, Subject
-from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
+from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.instance import RECHECK_S_MAX
 from worker_agent.quotas.ledger import Ledger
-from worker_agent.tasks.dispatcher.machine import DispatchMachine
-from worker_agent.tasks.owner.admission import admit
+from worker_agent.tasks.dispatcher.instances import Claim, Offer
+from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
 
 USERS = 50
 LOAD = 1.1
 THROTTLED_ATTEMPT_S = 0.02
 """How long a throttled attempt holds its slot."""
 SLA_S = CLASSES[DEFAULT_PRIORITY].sla_s
-
-_CATALOG = catalog_pb2.Catalog(tasks={"chat": catalog_pb2.TaskDefinition(name="chat", pool="gpt")})
-_SETTINGS = TaskSettings(lease_s=3_600)
 
 
 class Request(NamedTuple):
@@ -56,7 +55,9 @@ class Request(NamedTuple):
 
 
 class Replay:
-    """One run over requests that are sorted by time, starting at zero."""
+    """One run over requests that are sorted by time, starting at zero. It stands in for the tasks' owner."""
+
+    is_stalled = False
 
     def __init__(self, requests: Sequence[Request], has_quotas: bool) -> None:
         span_s, rng = requests[-1].at_s, Random(1)
@@ -73,16 +74,20 @@ class Replay:
         }
         rule = Rule(Subject("user"), tuple(limits.items()) if has_quotas else ())
         self._policy = Policy([Rule(Subject("cluster"), profile="unlimited"), rule])
-        self._machine, self._ledger = DispatchMachine(_SETTINGS, "gpt", rng), Ledger()
+        self._clock, self._ledger = ManualClock(), Ledger()
+        self._dispatcher = Dispatcher("w1", TaskSettings(), self._clock, rng)
+        self._pool = self._dispatcher.pool("gpt")
         self._tasks: dict[str, task_pb2.Task] = {}
         self._rows: dict[str, bytes | None] = {}
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._order, self._now_ms = count(), 0
-        self._requests = {f"gpt.0.{index:024x}": each for index, each in enumerate(requests)}
+        self._requests = {str(index): each for index, each in enumerate(requests)}
         self._in_sla: set[str] = set()
-        hello = dispatch_pb2.ExecutorHello(instance_id="w1", task_names=["chat"])
         status = dispatch_pb2.InstanceStatus(slots=self.slots, health="healthy")
-        self._machine.on_frame("w1", dispatch_pb2.ExecutorFrame(hello=hello, status=status))
+        offer = dispatch_pb2.PoolOffer(pool="gpt", task_names=["chat"], status=status)
+        self._pool.set_offer(self._dispatcher.instance("w1"), offer)
+        self._load = self._pool.offers["w1"].load
+        self._occupy(0)
         for task_id, request in self._requests.items():
             user = "heavy" if rng.random() < 0.5 else f"user{rng.randrange(USERS - 1)}"
             self._after(request.at_s, partial(self._submit, task_id, user))
@@ -98,44 +103,65 @@ class Replay:
         heapq.heappush(self._events, (self._now_ms + round(1000 * delay_s), next(self._order), event))
 
     def _turn(self) -> None:
-        machine = self._machine
-        self._now_ms = max(self._now_ms + 1, math.ceil(min(self._events[0][0], 1000 * machine.wake_at_s)))
-        machine.begin(self._now_ms / 1000, self._now_ms)
+        wake_ms = self._now_ms + 1000 * (self._dispatcher.wake_at_s - self._clock.monotonic())
+        step_ms = max(1, math.ceil(min(self._events[0][0], wake_ms)) - self._now_ms)
+        self._now_ms += step_ms
+        self._clock.advance(step_ms / 1000)
         while self._events and self._events[0][0] <= self._now_ms:
             heapq.heappop(self._events)[2]()
-        while missing := machine.advance():
-            machine.supply(self._tasks[entry.id] for entry in missing)
-        turn = machine.table.take_turn()
-        self._tasks |= turn.changed
-        for assignment in turn.frames["w1"].assignments:
-            self._start(assignment)
+        self._dispatcher.advance()
 
     def _submit(self, task_id: str, user: str) -> None:
-        submission = task_pb2.TaskSubmission(id=task_id, name="chat", user=user)
-        self._machine.submit(admit(submission, "gpt.0", _CATALOG, _SETTINGS, self._now_ms))
+        task = task_pb2.Task(id=task_id, name="chat", user=user, pool="gpt", priority=DEFAULT_PRIORITY)
+        task.sequence, task.due_unix_ms, task.expires_unix_ms = int(task_id), self._clock.wall_ms(), NEVER_MS
+        self._tasks[task_id], entry = task, Entry(task, self)
+        self._pool.on_submitted(entry)
+        self._pool.release(entry)
 
-    def _start(self, assignment: dispatch_pb2.TaskAssignment) -> None:
-        task_id, request = assignment.task_id, self._requests[assignment.task_id]
+    def _occupy(self, change: int) -> None:
+        self._load.busy += change
+        self._load.free = self._load.unreserved = self.slots - self._load.busy
+
+    def start(self, entry: Entry, offer: Offer) -> None:
+        """Run an attempt, which first asks the ledger."""
+        self._pool.move(entry, Phase.RUNNING)
+        self._occupy(1)
+        request, result = self._requests[entry.id], dispatch_pb2.AttemptResult()
         hold = {"tokens": request.prompt_tokens + self._reply_tokens_max, "concurrency": 1}
-        reserve = ReserveQuota(user=assignment.user, hold=hold, ttl_s=TTL_S_MAX)
-        decision = self._apply(QuotaOperation(reservation_id=task_id, reserve=reserve))
-        result = dispatch_pb2.AttemptResult(task_id=task_id, attempt=assignment.attempt)
+        reserve = ReserveQuota(user=entry.user, hold=hold, ttl_s=TTL_S_MAX)
+        decision = self._apply(QuotaOperation(reservation_id=entry.id, reserve=reserve))
         if decision.allowed:
-            result.outcome = task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
-            self.tokens[assignment.user] += request.tokens
+            self.tokens[entry.user] += request.tokens
             if self._now_ms / 1000 - request.at_s <= SLA_S:
-                self._in_sla.add(task_id)
+                self._in_sla.add(entry.id)
         else:
             self.throttled_attempts += 1
-            result.outcome, result.throttle = task_pb2.ATTEMPT_OUTCOME_RELEASED, dispatch_pb2.THROTTLE_SCOPE_USER
+            result.throttle = dispatch_pb2.THROTTLE_SCOPE_USER
             result.retry_after_s = min(decision.throttle_delay_ms / 1000, RECHECK_S_MAX)
-        self._after(request.service_s if decision.allowed else THROTTLED_ATTEMPT_S, partial(self._finish, result))
+        claim = Claim(0, entry, self._tasks[entry.id], offer.instance, self._clock.monotonic())
+        duration_s = request.service_s if decision.allowed else THROTTLED_ATTEMPT_S
+        self._after(duration_s, partial(self._finish, claim, result))
 
-    def _finish(self, result: dispatch_pb2.AttemptResult) -> None:
-        if not result.throttle:
-            settle = SettleQuota(used={"tokens": self._requests[result.task_id].tokens})
-            self._apply(QuotaOperation(reservation_id=result.task_id, settle=settle))
-        self._machine.on_frame("w1", dispatch_pb2.ExecutorFrame(results=[result]))
+    def expire(self, entry: Entry, error: str = "") -> None:
+        raise AssertionError("no request expires")
+
+    def park(self, entry: Entry) -> None:
+        raise AssertionError("the owner never stalls")
+
+    def has_followers_in_line(self, entry: Entry) -> bool:
+        return False
+
+    def _finish(self, claim: Claim, result: dispatch_pb2.AttemptResult) -> None:
+        entry = claim.entry
+        self._occupy(-1)
+        self._pool.move(entry, Phase.DELAYED if result.throttle else None)
+        self._pool.after_end(claim, result)
+        if result.throttle:
+            entry.due_ms = self._clock.wall_ms() + round(1000 * result.retry_after_s)
+            self._after(result.retry_after_s, partial(self._pool.release, entry))
+        else:
+            settle = SettleQuota(used={"tokens": self._requests[entry.id].tokens})
+            self._apply(QuotaOperation(reservation_id=entry.id, settle=settle))
 
     def _apply(self, operation: QuotaOperation) -> QuotaDecision:
         self._ledger.supply(

@@ -17,13 +17,13 @@ import uvloop
 
 from coordinator.dev.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit
-from tools.benchmarks.resume.faults import fail_holder, freeze_dispatcher
+from tools.benchmarks.resume.faults import fail_holder, freeze_owner
 from tools.benchmarks.resume.fleet import ROLES, WORKERS, Fleet, configure, started
 from tools.benchmarks.resume.restarts import PATHS, restart_under_load
 
 
 def run(emit: Emit, rounds: int = 3) -> None:
-    """Measure each kill and the frozen dispatcher in every round, and the other cases once."""
+    """Measure each kill and the frozen owner in every round, and the other cases once."""
 
     async def measure(cluster: LocalCluster) -> None:
         async with started(cluster) as fleet:
@@ -54,14 +54,14 @@ async def measure_restarts(emit: Emit, fleet: Fleet) -> None:
 
 
 async def measure_faults(emit: Emit, fleet: Fleet, rounds: int) -> None:
-    """Kill a holder of each role, and freeze the dispatcher and a holder."""
+    """Kill a holder of each role, and freeze an owner and a holder."""
     for role in (*ROLES, None):
         times_s = []
         for _ in range(rounds):
-            fault = fail_holder(fleet, await fleet.find(role), signal.SIGKILL) if role else freeze_dispatcher(fleet)
+            fault = fail_holder(fleet, await fleet.find(role), signal.SIGKILL) if role else freeze_owner(fleet)
             times_s.append((await fault)[0])
             await fleet.recover()
-        name = f"killed holder, {role}" if role else "frozen dispatcher"
+        name = f"killed holder, {role}" if role else "frozen owner"
         emit(OURS, "resume_s", median(times_s), "s", {"fault": name}, times_s)
     elapsed_s, _ = await fail_holder(fleet, await fleet.find("stateless"), signal.SIGSTOP)
     emit(OURS, "resume_s", elapsed_s, "s", {"fault": "frozen holder, stateless"})

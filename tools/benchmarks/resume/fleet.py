@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -14,8 +15,8 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.ports import free_ports
 
-Role = Literal["stateless", "with shards", "with the dispatcher"]
-ROLES: tuple[Role, ...] = ("stateless", "with shards", "with the dispatcher")
+Role = Literal["stateless", "owner"]
+ROLES: tuple[Role, ...] = ("stateless", "owner")
 STATEFUL = 3
 WORKERS = 5
 READY_TIMEOUT_S = 180.0
@@ -41,10 +42,14 @@ class Fleet:
 
     async def find(self, role: Role) -> str:
         """Return a worker that has the role now."""
-        (stats,) = await self.client.task_router.stats()
-        if role == "with shards":
-            return next(each for each in self.cluster.worker_ids if each != stats.dispatcher_id)
-        return self.cluster.worker_ids[-1] if role == "stateless" else stats.dispatcher_id
+        if role == "stateless":
+            return self.cluster.worker_ids[-1]
+        return (await self.client.shards.locate(["any user"])).locations[0].primary
+
+    async def new_users(self, count: int, worker_id: str) -> list[str]:
+        """Return users that have no state yet. The worker owns them, unless it has no shards."""
+        located = (await self.client.shards.locate([uuid.uuid4().hex for _ in range(20 * count)])).locations
+        return [each.key for each in sorted(located, key=lambda each: each.primary != worker_id)[:count]]
 
     async def recover(self) -> None:
         """Start the stopped workers, and wait until all take tasks and no shard is moving or short of a replica."""
@@ -58,11 +63,11 @@ class Fleet:
                         return
 
     async def _is_whole(self) -> bool:
-        status, partitions = await self.client.status(), await self.client.task_router.stats()
-        ready = [each for stats in partitions for each in stats.instances if each.slots and not each.excluded_reason]
+        status, pools = await self.client.status(), (await self.client.task_router.stats()).pools
+        ready = [sum(bool(each.slots and not each.excluded_reason) for each in stats.instances) for stats in pools]
         is_moving = status.shards_unavailable or status.shards_short_of_replicas or status.moves
         is_healthy = all(each.metrics.health == "healthy" for each in (await self.client.nodes.list()).nodes)
-        return len(ready) == len(self.cluster.worker_ids) and is_healthy and not is_moving
+        return set(ready) == {len(self.cluster.worker_ids)} and is_healthy and not is_moving
 
 
 @asynccontextmanager

@@ -35,6 +35,8 @@ from coordinator.features.monitoring.server import render_exposition
 from coordinator.features.tasks import catalog
 
 POOLS = 10
+SHARD_WORKERS = 10
+"""Each has a dispatcher, which reports on every pool."""
 MEASURED_S = 60
 INTERVAL_S = 10
 SCRAPE_S = 15
@@ -72,14 +74,14 @@ class VirtualMaster:
         return self.monitor
 
 
-def fleet_state(pools_by_instance: dict[str, list[str]], partitions: int = 1) -> State:
+def fleet_state(pools_by_instance: dict[str, list[str]]) -> State:
     """Return a state in which the instances are active and registered."""
     nodes, rows = {}, {}
     pools: dict[str, catalog_pb2.PoolDefinition] = {}
     for name, served in pools_by_instance.items():
         nodes[name] = Node(name, state=NodeState.ACTIVE)
         rows[name] = catalog_pb2.AppInstance(id=name, slots=dict.fromkeys(served, 10))
-        pools |= {pool: catalog_pb2.PoolDefinition(name=pool, partitions=partitions) for pool in served}
+        pools |= {pool: catalog_pb2.PoolDefinition(name=pool) for pool in served}
     return catalog.POOLS.with_rows(catalog.INSTANCES.with_rows(State(nodes=Map(nodes)), Map(rows)), Map(pools))
 
 
@@ -107,11 +109,12 @@ def _heartbeats(index: int) -> tuple[bytes, bytes]:
     """Return an instance's heartbeat without and with its resource samples."""
     pool = Subject("pool", f"p{index % POOLS}")
     heartbeat = session_pb2.Heartbeat(metrics=session_pb2.NodeMetrics(health="healthy", running_tasks=7))
-    if index < POOLS:
-        heartbeat.partition_samples.add(
-            partition=f"{pool.name}.0",
-            samples=[_sample(each, "dispatcher") for each in (pool, Subject("class", "P1"), Subject("class", "P2"))],
-            user_hashes=sorted(random.getrandbits(32) for _ in range(500)),
+    for name in (f"p{number}" for number in range(POOLS if index < SHARD_WORKERS else 0)):
+        subjects = Subject("pool", name), Subject("class", "P1"), Subject("class", "P2")
+        heartbeat.dispatcher.pools.add(
+            pool=name,
+            samples=[_sample(each, "dispatcher") for each in subjects],
+            user_hashes=sorted(random.getrandbits(32) for _ in range(500 // SHARD_WORKERS)),
         )
     plain = heartbeat.SerializeToString()
     heartbeat.samples.extend([_sample(Subject("node"), "system", "handler"), _sample(pool, "handler")])

@@ -4,7 +4,7 @@
   100 at a time if its library is async. `cpu_per_task_us` splits the cost by process.
 - `start_ms`: from the submit call to the first line of the handler, at 50 tasks per second.
 - `lost_tasks`: accepted tasks without a stored result. No faults are injected.
-- `start_ms` of P0 and `dispatcher_growth_mib`: before and after background tasks are queued.
+- `start_ms` of P0 and `workers_growth_mib`: before and after background tasks are queued.
 - `pick_per_s`: the decisions of each balancer, without I/O.
 - With `--trace`, only `sla_share`, `start_ms` and `finish_ms` per balancer; see `run_trace`.
 
@@ -181,7 +181,7 @@ async def _measure_backlog(emit: Emit, size: Size) -> None:
             await client.tasks.submit("record", {"number": number}, priority="P0")
 
         await _warm_up(system)
-        resident_mib = []
+        resident_mib, workers = [], [each for name, each in system.processes.items() if name != "master"]
         for backlog in (0, size.backlog):
             # The margin covers the tasks that start during the measurement.
             while backlog and (await client.pools.list())[0].waiting < backlog + 1_000:
@@ -190,9 +190,9 @@ async def _measure_backlog(emit: Emit, size: Size) -> None:
                         raise outcome
             params: Params = {"class": "P0", "waiting": backlog}
             emit_quantiles(emit, OURS, "start_ms", "ms", params, await _start_ms(system.sink, submit, size))
-            resident_mib.append(system.processes["dispatcher"].memory_info().rss / 2**20)
+            resident_mib.append(sum(each.memory_info().rss for each in workers) / 2**20)
         growth_mib = resident_mib[1] - resident_mib[0]
-        emit(OURS, "dispatcher_growth_mib", growth_mib, "MiB", {"waiting": size.backlog})
+        emit(OURS, "workers_growth_mib", growth_mib, "MiB", {"waiting": size.backlog})
 
 
 def _measure_picks(emit: Emit) -> None:
@@ -217,7 +217,7 @@ async def _measure_trace(emit: Emit, offsets_s: Sequence[float], sizes: Sequence
     mean_s = TRACE_UTILIZATION * slots * (workers - 1 + 1 / SLOWDOWN) / TRACE_PER_S
     pools = tuple(PoolSettings(name, balancer=name, slow_start_s=0) for name in ALGORITHMS)  # type: ignore[arg-type]
     async with our_system(slots, app="trace_app", workers=workers, pools=pools) as (system, client):
-        slow_pid = system.processes["dispatcher"].pid
+        slow_pid = system.processes["worker 1"].pid
 
         async def submit(name: str, number: int) -> None:
             arguments = {"number": number, "service_s": mean_s * sizes[number], "slow_worker_pid": slow_pid}

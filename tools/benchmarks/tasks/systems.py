@@ -152,9 +152,8 @@ async def our_system(
         cluster.wait_ready()
         list_pools = cluster.client().pools.list
         wait_until(lambda: {pool.slots for pool in list_pools()} == {workers * slots}, TIMEOUT_S, "all slots are ready")
-        names = {"m1": "master", list_pools()[0].dispatchers[0]: "dispatcher"}
         for daemon_id in (*cluster.master_ids, *cluster.worker_ids):
-            name = names.get(daemon_id, f"worker {daemon_id[1:]}")
+            name = "master" if daemon_id in cluster.master_ids else f"worker {daemon_id[1:]}"
             testbed.processes[name] = psutil.Process(cluster.process(daemon_id).process_id)
         client = AsyncClusterClient([cluster.config.masters[0].grpc_address], credentials=cluster.credentials())
         testbed.push_async_callback(client.close)

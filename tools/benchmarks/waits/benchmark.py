@@ -3,7 +3,7 @@
 - `signal_ms`: from a signal to the handler continuing, in memory and parked. The systems alternate; see signals.py.
 - `slots_used`, `idle_cpu`, `memory_each_kib`, `memory_marginal_kib`, `created_per_s`: our cost of waiting tasks and
   schedules; see idle.py.
-- `failover_s`, `lost`: the same after kill -9 of the dispatcher's worker.
+- `failover_s`, `lost`: the same after kill -9 of a worker that owns some of them.
 - `failed`: a case that has no result. The reason goes to standard error.
 """
 

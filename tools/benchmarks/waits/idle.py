@@ -1,4 +1,4 @@
-"""Fill one cluster with waiting tasks and then with schedules, measure it at rest, and kill its dispatcher's worker."""
+"""Fill one cluster with waiting tasks and then with schedules, measure it at rest, and kill one of their owners."""
 
 from __future__ import annotations
 
@@ -83,10 +83,9 @@ class Fleet:
     def _fail_over(self, emit: Emit, count: int) -> None:
         client, probes = self._client, [f"probe{number}" for number in range(PROBES)]
         _each(lambda user: client.schedules.create("beat", "beat", user=user, every_s=1), probes)
-        (victim,) = client.pools.list()[0].dispatchers
-        self._cluster.kill(victim)
+        self._cluster.kill(client.shards.locate([_user(0)]).locations[0].primary)
         killed_s = time.time()
-        wait_until(lambda: client.pools.list()[0].dispatchers[0] not in ("", victim), TIMEOUT_S, "a new dispatcher")
+        client.tasks.handle(self._task_ids[0]).get()  # The client retries until the task's new owner answers.
         emit(OURS, "failover_s", time.time() - killed_s, "s", {"waiting tasks": count})
 
         def has_run(user: str) -> bool:
@@ -107,7 +106,7 @@ class Fleet:
 
         found = _each(count_schedules, [_user(number) for number in range(0, self._schedules, PER_USER)])
         emit(OURS, "lost", self._schedules - sum(found), "of them", {"schedules": count})
-        with suppress(WaitTimeout):  # A dispatcher that a repair has just moved reports nothing while it loads.
+        with suppress(WaitTimeout):  # A shard that a repair has just moved is not counted while it loads.
             wait_until(lambda: self._parked() >= len(self._task_ids), TIMEOUT_S, "all tasks are parked")
         emit(OURS, "lost", len(self._task_ids) - self._parked(), "of them", {"waiting tasks": count})
         _each(wakes, random.sample(self._task_ids, min(count // 10, WOKEN_MAX)))

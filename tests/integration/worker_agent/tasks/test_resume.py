@@ -56,7 +56,7 @@ async def test_a_stopping_instance_runs_the_tasks_that_were_on_their_way(fleet: 
     await asyncio.to_thread(fleet.cluster.process(worker_id).wait)
 
 
-@pytest.mark.parametrize("role", ["stateless", "with the dispatcher"])
+@pytest.mark.parametrize("role", ROLES)
 async def test_the_tasks_of_a_killed_worker_finish_once_elsewhere(fleet: Fleet, role: Role) -> None:
     _, tasks = await fail_holder(fleet, await fleet.find(role), signal.SIGKILL)
     assert all("refused a connection" in task.attempts[0].error for task in tasks)

@@ -27,7 +27,7 @@ A, B, WORK = Subject("pool", "a"), Subject("pool", "b"), Subject("pool", POOL)
 
 
 class Leader(VirtualMaster):
-    state = fleet_state({"w1": ["a", "b"], "w2": ["a"]}, partitions=2)
+    state = fleet_state({"w1": ["a", "b"], "w2": ["a"]})
 
     def report(self, node_id: str, health: str = "healthy", **values: float) -> None:
         samples = [Sample(values).to_proto(Subject("node"))] if values else []
