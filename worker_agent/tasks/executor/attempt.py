@@ -394,16 +394,14 @@ class Attempt:
             case UseNetwork(size_bytes):
                 await self._usage.pay("network_mb", size_bytes / 1e6)
                 return request.respond(None)
-            case ReadLog():
-                return request.respond(await link.read_log(request))
-            case ReadKeys(prefix):
-                return request.respond(await link.read_keys(prefix))
+            case ReadLog() | ReadKeys() | ReadJournal() | ForgetReads() | ListSchedules():
+                return await link.serve(request)
+            case Submit() | CheckSubmission() | SendSignal():
+                return await link.serve(request)
             case CacheVersion(key):
                 return request.respond((await cache.read(key, self._assignment, self.grant), cache.tuning))
             case CacheInvalidate(key):
                 return request.respond((await cache.invalidate(key, self._assignment, self.grant), cache.tuning))
-            case ReadJournal(cursor):
-                return request.respond(await link.read_journal(cursor))
             case Append(entries, is_lazy):
                 if stored := link.append(entries, is_lazy=is_lazy):
                     await stored
@@ -423,17 +421,11 @@ class Attempt:
                 self._limit.update(is_idle=False, renews=True)
                 self.pause.note_commit()
                 return request.respond(None)
-            case ForgetReads():
-                link.forget_reads(has_committed=False)
-                return request.respond(None)
             case Wait():
                 return request.respond(await self._wait(request))
             case DropSignals(ids):
                 if dropped := self.pause.drop_signals(ids):
                     link.drop_signals(dropped)
-                return request.respond(None)
-            case SendSignal(task_id, signal):
-                await link.send_signal(task_id, signal)
                 return request.respond(None)
             case ReserveTokens():
                 if not request.frees_space and not request.is_sent:
@@ -445,12 +437,6 @@ class Attempt:
             case SettleTokens(reservation_id, usage, record):
                 self.quotas.settle_tokens(reservation_id, usage, record)
                 return request.respond(None)
-            case Submit(submission):
-                return request.respond(await link.submit(submission))
-            case CheckSubmission(submission):
-                return request.respond(await link.submit(submission, is_check=True))
-            case ListSchedules():
-                return request.respond(await link.schedule_rates())
             case Result(task_id):
                 return request.respond(await self._wait_for_child(task_id))
             case TakePending():

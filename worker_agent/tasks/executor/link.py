@@ -7,7 +7,7 @@ import itertools
 import json
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any, cast
+from typing import Any, TypeAlias, assert_never, cast
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import (
@@ -25,7 +25,21 @@ from coordinator.common.model.errors import TaskCancelled, WaitCycle, WouldMissD
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.schedules.rate import runs_per_minute
-from worker_agent.sdk.runtime import Changes, JournalEntry, ReadLog, Signal, Submission, TakePending
+from worker_agent.sdk.runtime import (
+    Changes,
+    CheckSubmission,
+    ForgetReads,
+    JournalEntry,
+    ListSchedules,
+    ReadJournal,
+    ReadKeys,
+    ReadLog,
+    Response,
+    SendSignal,
+    Submission,
+    Submit,
+    TakePending,
+)
 from worker_agent.state.writes import SCAN_ITEMS_MAX
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
@@ -36,6 +50,9 @@ UNACKED_BYTES_MAX = 512 << 10
 """Unstored writes at which a handler's output waits."""
 DEADLINE_SLACK_MS = 1000
 """A shared deadline travels as a duration, so a child's can differ a little from its parent's."""
+LinkRequest: TypeAlias = (
+    ReadLog | ReadKeys | ReadJournal | ForgetReads | ListSchedules | Submit | CheckSubmission | SendSignal
+)
 
 
 class OwnerLink:
@@ -179,6 +196,31 @@ class OwnerLink:
 
     # Requests
 
+    async def serve(self, request: LinkRequest) -> Response:
+        """Serve a request that needs nothing but the owner."""
+        match request:
+            case ReadLog():
+                return request.respond(await read_log(self._send, request, self._reads))
+            case ReadKeys(prefix):
+                return request.respond(await read_keys(self._send, prefix, self._reads))
+            case ReadJournal(cursor):
+                return request.respond(await self.read_journal(cursor))
+            case ForgetReads():
+                self.forget_reads(has_committed=False)
+                return request.respond(None)
+            case ListSchedules():
+                return request.respond(await self.schedule_rates())
+            case Submit(submission):
+                return request.respond(await self.submit(submission))
+            case CheckSubmission(submission):
+                return request.respond(await self.submit(submission, is_check=True))
+            case SendSignal(task_id, signal):
+                sent = task_pb2.SignalTaskRequest(id=task_id, signal=task_pb2.TaskSignal(**vars(signal)))
+                await self.ask(AttemptRequest(signal=sent))
+                return request.respond(None)
+            case _:
+                assert_never(request)
+
     async def ask(self, request: AttemptRequest) -> AttemptReply:
         """Return the owner's reply. Raises the error in it, or TaskCancelled."""
         request.number = number = next(self._numbers)
@@ -224,14 +266,6 @@ class OwnerLink:
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
 
-    async def read_log(self, request: ReadLog) -> str | None:
-        """Answer a `ReadLog`."""
-        return await read_log(self._send, request, self._reads)
-
-    async def read_keys(self, prefix: str) -> str:
-        """Answer a `ReadKeys`."""
-        return await read_keys(self._send, prefix, self._reads)
-
     async def schedule_rates(self) -> str:
         """Answer a `ListSchedules`."""
         if SCHEDULE_PREFIX not in self._reads:
@@ -261,11 +295,6 @@ class OwnerLink:
         """Answer a `TakePending`."""
         reply = await self.ask(AttemptRequest(take=TakeRequest(**vars(request))))
         return [(each.id, each.arguments) for each in reply.tasks]
-
-    async def send_signal(self, task_id: str, signal: Signal) -> None:
-        """Serve a `SendSignal`."""
-        sent = task_pb2.SignalTaskRequest(id=task_id, signal=task_pb2.TaskSignal(**vars(signal)))
-        await self.ask(AttemptRequest(signal=sent))
 
     @staticmethod
     def _child(submission: Submission) -> ChildRequest:
