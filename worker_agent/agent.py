@@ -5,7 +5,8 @@
                              |---> launcher --> cron runs
                              |---> shards: replicas, stores <-- replication --> other workers
                                      ^---- gRPC StateService <-- clients
-    dispatchers <--> executor --> handler processes             with --app
+    shards <-- owners of tasks, dispatcher <-- gRPC TaskService <-- clients
+    owners <--> executor --> handler processes                  with --app
     HTTP /health, /metrics <-- status of all components
 
 Startup takes the directory lock, binds the servers, registers their addresses with discovery, and opens the session.

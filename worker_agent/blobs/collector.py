@@ -3,7 +3,7 @@
 A blob that has been idle for `blobs.grace_s` and has no holder is first marked. From then on no key can begin to refer
 to it (state/references.py), and a task can only hold it by opening it, which removes the mark. It is deleted if it
 still has its mark and no holder another `grace_s` later. So a holder that appears at any moment either is seen or is
-refused. When in doubt, as when a dispatcher does not answer, the blob stays.
+refused. When in doubt, as when a task's owner does not answer, the blob stays.
 
 A blob that links to others holds them until it is marked, and keeps them from being deleted until it is deleted itself.
 Links are read after the mark that a deletion rests on, and a new link removes that mark.

@@ -45,7 +45,7 @@ BUSY_WRITE_SHARE, BUSY_READ_SHARE = 1 / 4, 1 / 2
 
 
 class Caller(Protocol):
-    """On whose behalf a call is made; see the dispatcher's `Caller`."""
+    """On whose behalf a call is made; see `Caller` in tasks/rpc/callers.py."""
 
     @property
     def kind(self) -> str: ...

@@ -65,7 +65,7 @@ def is_cheap(schema: str, arguments: str) -> bool:
         root = _parse_schema(schema)
         _Walk(root).visit(root, _DECODER.decode(arguments))
     except json.JSONDecodeError as error:
-        return error.pos < SEPARATORS_MAX  # pydantic and the dispatcher both fail at the same place.
+        return error.pos < SEPARATORS_MAX  # pydantic and the task's owner both fail at the same place.
     except (_OverBudget, RecursionError, ValueError, TypeError, LookupError, AttributeError):
         return False  # The last four mean a malformed schema.
     return True

@@ -1,6 +1,6 @@
 """Keep costly arguments from blocking the event loop that a handler shares with other users' tasks.
 
-The dispatcher's check is not enough, because pydantic has other worst cases: numbers whose hashes collide in a set or a
+The owner's check is not enough, because pydantic has other worst cases: numbers whose hashes collide in a set or a
 dictionary, and Python's backtracking patterns. So doubtful arguments are first validated in a forked copy of this
 process, which has the app's types and can be killed. Large arguments that are valid but would still block the loop,
 or fill the memory, send their task to a process of its own.

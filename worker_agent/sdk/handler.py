@@ -44,7 +44,7 @@ class _Schemas(GenerateJsonSchema):
 
 
 class _ArgumentSchemas(_Schemas):
-    """Lets a dispatcher refuse a model's unknown fields, where the schema lists all the names that the model takes."""
+    """Lets the owner refuse a model's unknown fields, where the schema lists all the names that the model takes."""
 
     def generate(self, schema: Any, mode: Any = "validation") -> dict[str, Any]:
         self._converts_input = any(each["type"] in ("function-before", "function-wrap") for each in nodes(schema))

@@ -28,7 +28,7 @@ def changed_rates(schedules: Mapping[str, str | None]) -> dict[str, float]:
 
 
 class Outbox:
-    """One attempt's side of the outbox."""
+    """One attempt's schedule changes and children."""
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay) -> None:
         self._user = user
@@ -85,7 +85,7 @@ class Outbox:
             self._replay.changes.children.pop(task_id, None)
 
     async def submit_again(self, task_id: str, submission: Submission) -> None:
-        """Submit a child that has no record, because it is still in the outbox. The delay does not restart."""
+        """Submit a child that has no record, because its letter is still on its way. The delay does not restart."""
         if task_id in self._called_ms:
             elapsed_s = max(0, await self._runtime.call(Now()) - self._called_ms[task_id] - 1) / 1000
             submission = replace(submission, delay_s=max(0, submission.delay_s - elapsed_s))

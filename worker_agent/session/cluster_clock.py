@@ -1,6 +1,6 @@
 """The cluster's time: the leader's wall clock, continued on this worker's monotonic clock. No I/O.
 
-Task records hold absolute times, and any worker may become their dispatcher. All workers therefore need the same time,
+Task records hold absolute times, and any worker may become their owner. All workers therefore need the same time,
 whatever their own wall clocks say. The masters keep a skewed clock from leading (raft/protocol/clock_guard.py).
 
 The leader reads its clock between the sending of a heartbeat and the arrival of the grant, which bounds the offset on

@@ -4,7 +4,7 @@
 - A stream is not read while it waits, so flow control slows its client. A call is rejected on arrival if the queue is
   full or would outlast its deadline. Batches may fill only a quarter of the queue, so they are rejected first.
 - An operation that expires while it waits is dropped before it starts.
-- Uncommitted writes are limited across all shards. The limit does not apply to reads, task queues or quotas.
+- Uncommitted writes are limited across all shards. The limit does not apply to reads, tasks or quotas.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The worker side of tasks: dispatchers, the executor, the HTTP gateway and the sources."""
+"""The worker side of tasks: their owners, the dispatcher, the executor, the HTTP gateway and the sources."""

@@ -78,7 +78,7 @@ class WorkerStatus:
     dependencies: Mapping[str, str] = field(default_factory=dict)
     executor_problem: str = ""
     tasks_waiting: int = 0
-    """Tasks queued in the hosted dispatchers."""
+    """Ready tasks in this worker's dispatcher."""
 
     @property
     def is_connected(self) -> bool:

@@ -498,7 +498,7 @@ class BlobHolder(_message.Message):
     key: _builtins.str
     """A key of the blob's user, for as long as its value is the blob's reference. Empty for a task."""
     task_id: _builtins.str
-    """A task, for as long as it has a record or a journal."""
+    """A task, for as long as it is kept."""
     task_user: _builtins.str
     """The task's user, which may differ from the blob's."""
     is_temporary: _builtins.bool

@@ -391,11 +391,11 @@ class Heartbeat(_message.Message):
 
     @_builtins.property
     def dispatcher(self) -> _metrics_pb2.DispatcherSamples:
-        """Metrics of the dispatchers that it hosts."""
+        """Metrics of its dispatcher."""
 
     @_builtins.property
     def histograms(self) -> _metrics_pb2.HistogramReport:
-        """The latencies of its dispatchers and handlers."""
+        """The latencies of its dispatcher and handlers."""
 
     def __init__(
         self,

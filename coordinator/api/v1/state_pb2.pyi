@@ -207,7 +207,7 @@ class WriteRequest(_message.Message):
     sweeps_logs: _builtins.bool
     """Only deletes some rows of trimmed log entries. `mutations` must be empty. Not for applications."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    """Allows the user's hidden keys, which hold tasks. Not for applications."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     generation: _builtins.int
@@ -318,7 +318,7 @@ class ReadRequest(_message.Message):
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    """Allows the user's hidden keys, which hold tasks. Not for applications."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     @_builtins.property
@@ -416,7 +416,7 @@ class ScanRequest(_message.Message):
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
     include_hidden: _builtins.bool
-    """Allows the user's hidden keys, which hold task journals. Not for applications."""
+    """Allows the user's hidden keys, which hold tasks. Not for applications."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
     def __init__(

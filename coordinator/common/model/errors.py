@@ -14,7 +14,7 @@
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
     │   ├── TaskNotFound          no such task id, or its record has expired
     │   ├── TaskFinished          the task has finished, so it takes no signal
-    │   ├── QueueFull             a task queue or pipeline buffer is full
+    │   ├── QueueFull             a task queue, a pipeline buffer or a user's room for tasks is full
     │   │   ├── WouldMissDeadline the queue is too long for the task's deadline
     │   │   └── TooManySignals    a task's buffer of signals is full
     │   ├── QuotaExceeded         a quota is used up for now; says when to retry
@@ -168,7 +168,7 @@ class TaskFinished(DefiniteError):
 
 
 class QueueFull(DefiniteError):
-    """A task queue or pipeline buffer is full. The client does not retry."""
+    """A task queue, a pipeline buffer or a user's room for tasks is full. The client does not retry."""
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
 

@@ -18,7 +18,7 @@ EVERYBODY = frozenset(Role)
 """Includes stateless instances, which READERS does not. Use it only for what an instance cannot work without."""
 OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
 SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
-# Shard workers need user state because they host dispatchers and forward calls. Readers may see only its size.
+# Shard workers need user state because they own tasks and forward calls. Readers may see only its size.
 STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
 _STATE_SIZES = STATE_CONTENTS | {Role.READER}
 # An instance needs a grant for each operation (worker_agent/state/service.py).

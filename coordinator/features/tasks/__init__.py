@@ -1,1 +1,1 @@
-"""Tasks: the model, catalog, client and commands. Dispatchers and executors are in `worker_agent.tasks`."""
+"""Tasks: the model, catalog, client and commands. Owners and executors are in `worker_agent.tasks`."""

@@ -135,7 +135,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
     async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes.
 
-        A retry does not repeat output. If it makes values void that were already yielded, such as half of an
+        A retry does not repeat output. If it or a crash makes values void that were already yielded, such as half of an
         interrupted model reply, a `Retraction` with those values is yielded.
 
         Args:
@@ -199,7 +199,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
         return from_proto(records.Task, await self._loaded(task) if load else task)
 
     async def cancel(self) -> records.Task:
-        """Cancel the task and its children, and return its record. A running or taken task may still succeed.
+        """Cancel the task and its children, and return its record. It commits nothing more, unless it is taken.
 
         Large values in the record are not downloaded; see `get`.
         """

@@ -115,7 +115,7 @@ class AsyncUsersClient(Namespace):
             user: The user's id.
 
         Raises:
-            ErasureIncomplete: A shard, dispatcher, worker, cache or bucket was not reached. Erase the user again.
+            ErasureIncomplete: A shard, worker, cache or bucket was not reached. Erase the user again.
         """
         _check_user(user)
         await erase(self._connection, user)

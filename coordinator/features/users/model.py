@@ -31,7 +31,7 @@ class UserSummary:
     tasks: dict[str, int]
     """The number of tasks in each state."""
     has_more_tasks: bool
-    """`tasks` may be too low, because only the latest 10,000 of each partition were searched."""
+    """`tasks` may be too low, because only the latest 10,000 were searched."""
     usage: UsageTotal
     """The model calls in the usage history."""
     generation: int

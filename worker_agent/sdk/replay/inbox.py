@@ -106,7 +106,7 @@ class Inbox:
             entries = [await replay.loaded(each) for each in list(replay.unused(STEP_NAME))]
             recorded = (key for each in entries for key in json.loads(each.value)["messages"])
             known_ids = [*self._known_ids, *(key for key in recorded if key not in recorded_ids)]
-            # Older ids have been committed, and the dispatcher finds their journals.
+            # Older ids have been committed, so they have left the line.
             found = await self._runtime.call(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
             return {"messages": dict(found), "restarts": restarts}
 

@@ -74,7 +74,7 @@ from worker_agent.tasks.executor.preload import Preload
 from worker_agent.tasks.executor.webhooks import serve_webhook
 
 DELAY_S_MAX = 1e9
-"""Beyond every delay that the dispatcher accepts, and small enough for any arithmetic."""
+"""Beyond every delay that the owner accepts, and small enough for any arithmetic."""
 SHOWN_ARGUMENTS_CHARS_MAX = 500
 THREADS_MAX = 1_024
 """For `asyncio.to_thread` in all slots together. asyncio allows four more than the CPUs. They start on demand."""

@@ -31,7 +31,7 @@ async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
 
 
 async def read_arguments(request: web.Request, store: BlobStore, bytes_max: int) -> str:
-    """Return a body as text, or upload a large one and return its reference. The dispatcher validates either."""
+    """Return a body as text, or upload a large one and return its reference. The owner validates either."""
     too_large = PayloadTooLarge(f"the request body exceeds tasks.payload_bytes_max ({bytes_max} bytes); send less")
 
     async def limited() -> AsyncGenerator[bytes, None]:

@@ -26,7 +26,7 @@ _EVENT = {
     "required": ["event", "data"],
     "properties": {
         "event": {"enum": ["accepted", "output", "retract", "done", "error"]},
-        "id": {"type": "string", "description": "STAGE.INDEX, on `output` and `retract`."},
+        "id": {"type": "string", "description": "STAGE.INDEX or STAGE.INDEX.ATTEMPT, on `output` and `retract`."},
         "data": {"type": "string", "contentMediaType": "application/json"},
     },
 }

@@ -1,7 +1,7 @@
 """The /v1 routes. Each requires the same role as the TaskService method that it stands for.
 
 The gateway holds no task state, so any instance can answer any request or resume any stream. It forwards the
-caller's token, and the dispatcher enforces its scope. The checks here only make refusals quick.
+caller's token, and the task's owner enforces its scope. The checks here only make refusals quick.
 """
 
 from __future__ import annotations
@@ -424,7 +424,7 @@ def audited(request: web.Request, method: str, token: Token | None = None) -> It
 
 
 async def _read_arguments(request: web.Request) -> str:
-    """Return the body as text, because the dispatcher parses and validates it."""
+    """Return the body as text, because the task's owner parses and validates it."""
     try:
         return (await request.read()).decode("utf-8-sig")
     except web.HTTPRequestEntityTooLarge:

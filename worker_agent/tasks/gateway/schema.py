@@ -19,7 +19,7 @@ WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
 
 POSITION = r"([0-9]{1,9})\.([0-9]{1,9})"
-"""STAGE.INDEX: an event id, or the end of a page."""
+"""STAGE.INDEX: the start of an event id, or the end of a page."""
 
 PLACEHOLDER = secrets.token_hex(16)
 """Surrounds the reference of a large value in an encoded body. No caller ever sees it, so no value can contain it."""

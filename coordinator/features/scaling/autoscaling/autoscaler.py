@@ -39,7 +39,7 @@ CPU_PERCENT_MAX = 70.0
 DEFAULT_SLOTS = 10.0
 """Assumed slots per instance until one reports."""
 GAP_S_MAX = 15.0
-"""A longer gap in the data restarts all averages and timers. A dispatcher failover is shorter."""
+"""A longer gap in the data restarts all averages and timers. A shard's failover is shorter."""
 HOLD_RECORDED_AFTER_S = 5.0
 REPLACE_BACKOFF_S = 60
 REPLACE_MEMORY_S = 3_600

@@ -28,7 +28,7 @@ def list_queues(session: Session, pool: str) -> None:
     """List the four queues of each pool.
 
     READY tasks only need a slot, and OLDEST is how long the next one has waited. BLOCKED tasks are held by serial order
-    or back pressure. SLA is the share of tasks that started on time since the dispatcher started.
+    or back pressure. SLA is the share of tasks that started on time since the workers started.
 
     \b
     Example:

@@ -195,7 +195,7 @@ def show(session: Session, task_id: str) -> None:
     task, overview = handle.get(load=session.output != "table"), Overview()
     try:
         overview = handle.overview()
-    except CoordinatorError as error:  # The journal is in another shard, whose outage may be why the task waits.
+    except CoordinatorError as error:  # The record is worth showing without them.
         echo(f"warning: cannot read the steps and logs: {error}", err=True)
     session.show(formatting.overview_to_plain(task, overview), lambda: formatting.task_text(task, overview))
 
@@ -244,7 +244,7 @@ def logs(session: Session, task_id: str, follow: bool) -> None:
 def cancel(session: Session, task_id: str) -> int:
     """Cancel a task and its children, except for detached ones.
 
-    A running task is asked to stop and may still succeed. Exits with status 1 if the task had already ended.
+    A running task is asked to stop, and commits nothing more. Exits with status 1 if the task had already ended.
 
     \b
     Example:

@@ -1,6 +1,6 @@
 """Check the arguments of a batch of submissions: cheap ones on the event loop, the others in the checker process.
 
-A batch is answered as a whole, and mixes users. So a router lets the dispatcher defer what would delay the batch, and
+A batch is answered as a whole, and mixes users. So a router lets the owner defer what would delay the batch, and
 sends that again in a batch of the user's own.
 """
 
