@@ -76,6 +76,9 @@ class Rows:
         first = from_key.encode()
         return [item for item in rows if item.key.encode() >= first and item.key.startswith(prefix)][:limit]
 
+    def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
+        return [item for item in reversed(self.scan(user, "", prefix, 1 << 30)) if item.key < before_key][:limit]
+
     def size(self, user: str) -> UserSize:
         rows = self.users_of.get(user, {})
         return UserSize(len(rows), sum(len(item.key.encode()) + len(item.value) for item in rows.values()))

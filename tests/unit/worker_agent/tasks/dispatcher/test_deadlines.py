@@ -4,22 +4,20 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, TASK_STATE_RUNNING, TASK_STATE_SUCCEEDED
+from coordinator.api.v1.task_pb2 import TASK_STATE_EXPIRED, TASK_STATE_RUNNING
 from coordinator.common.model.errors import WouldMissDeadline
-from tests.support.drivers.dispatch_machine import MachineDriver
-from tests.support.drivers.dispatcher import CATALOG, PARTITION, hello, result_frame, submission
+from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.dispatcher.deadlines import MEMORY_S
-from worker_agent.tasks.owner.admission import admit
 
 SLOTS, RUN_S, DEADLINE_S, TICK_S = 4, 0.4, 2.0, 0.02
 CAPACITY_PER_S = SLOTS / RUN_S
+UNFINISHED = ("waiting", "running")
 
 
-class Pool(MachineDriver):
+class Pool(Fleet):
     """One instance whose tasks take about RUN_S, and are stopped at their deadline."""
 
     def __init__(self, slots: int = SLOTS) -> None:
@@ -49,10 +47,9 @@ class Pool(MachineDriver):
         now_ms = self.clock.wall_ms()
         for each in list(self.assigned):
             end_ms = self.ends_ms.setdefault(each.task_id, now_ms + 1000 * RUN_S * self.rng.uniform(0.7, 1.2))
-            if now_ms >= min(end_ms, each.deadline_unix_ms or end_ms):
-                outcome = "SUCCEEDED" if end_ms <= (each.deadline_unix_ms or end_ms) else "TIMED_OUT"
-                self.assigned.remove(each)
-                self.send("w1", result_frame(each, outcome))
+            if now_ms >= min(end_ms, each.assignment.deadline_unix_ms or end_ms):
+                outcome = "SUCCEEDED" if end_ms <= (each.assignment.deadline_unix_ms or end_ms) else "TIMED_OUT"
+                each.finish(outcome)
                 counts[outcome] += 1
 
     def teach(self, user: str, run_s: float, name: str = "work") -> None:
@@ -65,108 +62,105 @@ class Pool(MachineDriver):
 @pytest.mark.parametrize(("name", "users"), [("work", 1), ("work", 2), ("work", 5000), ("chat", 8), ("chat", 5000)])
 def test_an_overloaded_pool_stays_useful_and_recovers_under_load(name: str, users: int) -> None:
     """At five times its capacity a pool keeps finishing tasks in time. Soon after, it refuses nothing."""
-    pool = Pool()
+    fleet = Pool()
 
     def user() -> str:
-        return f"user{pool.rng.randrange(users)}"
+        return f"user{fleet.rng.randrange(users)}"
 
-    pool.load(3, 5 * CAPACITY_PER_S, user, name)
-    overloaded = pool.load(10, 5 * CAPACITY_PER_S, user, name)
+    fleet.load(3, 5 * CAPACITY_PER_S, user, name)
+    overloaded = fleet.load(10, 5 * CAPACITY_PER_S, user, name)
     assert overloaded["SUCCEEDED"] >= 0.9 * 10 * CAPACITY_PER_S
     assert overloaded["refused"] >= 0.7 * 40 * CAPACITY_PER_S
-    pool.load(DEADLINE_S, CAPACITY_PER_S / 2, user, name)
-    assert set(pool.load(5, CAPACITY_PER_S / 2, user, name)) == {"SUCCEEDED"}
+    fleet.load(DEADLINE_S, CAPACITY_PER_S / 2, user, name)
+    assert set(fleet.load(5, CAPACITY_PER_S / 2, user, name)) == {"SUCCEEDED"}
 
 
 def test_a_backlog_from_an_outage_does_not_outlast_it() -> None:
     """Tasks that were accepted without any instance leave the slots to those that can still finish."""
-    pool = Pool(slots=0)
-    assert not pool.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")
-    pool.attach(slots=SLOTS)
-    pool.load(2 * DEADLINE_S, 0.9 * CAPACITY_PER_S, lambda: "ann")
-    assert set(pool.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")) == {"SUCCEEDED"}
+    fleet = Pool(slots=0)
+    assert not fleet.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")
+    fleet.attach(slots=SLOTS)
+    fleet.load(2 * DEADLINE_S, 0.9 * CAPACITY_PER_S, lambda: "ann")
+    assert set(fleet.load(5, 0.9 * CAPACITY_PER_S, lambda: "ann")) == {"SUCCEEDED"}
 
 
 def test_a_refusal_stores_nothing_and_spares_duplicates_and_promised_tasks() -> None:
     """Only a new task is refused."""
-    pool = Pool(slots=1)
-    pool.teach("ann", 1)
-    first = [pool.submit(user="ann", deadline_s=3, idempotency_key=key) for key in "abc"]
+    fleet = Pool(slots=1)
+    fleet.teach("ann", 1)
+    first = [fleet.submit(user="ann", deadline_s=3, idempotency_key=key) for key in "abc"]
     with pytest.raises(WouldMissDeadline, match="of 3 s: it would wait about 2 s in pool default and run for 1 s"):
-        pool.submit(user="ann", deadline_s=3)
-    assert len(pool.machine.table.entries) == len(first)
-    assert pool.submit(user="ann", deadline_s=3, idempotency_key="c") == first[-1]
-    restored = admit(submission(user="ann", deadline_s=0.001), PARTITION, CATALOG, pool.settings, pool.clock.wall_ms())
-    assert pool.turn(lambda: pool.machine.submit(restored, is_promised=True))
-    pool.wait(0.1)
-    assert pool.stored[restored.id].state == TASK_STATE_EXPIRED
+        fleet.submit(user="ann", deadline_s=3)
+    assert len(fleet.worker.owner.entries) == len(first)
+    assert fleet.submit(user="ann", deadline_s=3, idempotency_key="c") == first[-1]
+    promised = fleet.submit(user="ann", deadline_s=0.001, is_committed=True)
+    fleet.wait(0.1)
+    assert fleet.states(promised) == "expired"
 
 
 def test_a_wrong_run_time_does_not_refuse_work_for_long() -> None:
     """A free slot takes any task. In a pool that stays busy, the run time is forgotten."""
-    pool = Pool(slots=1)
-    pool.teach("ann", 10)
-    pool.submit(user="ann", deadline_s=1)
-    assert len(pool.assigned) == 1
-    pool.finish("REJECTED")
+    fleet = Pool(slots=1)
+    fleet.teach("ann", 10)
+    fleet.submit(user="ann", deadline_s=1)
+    assert len(fleet.assigned) == 1
+    fleet.finish("REJECTED")
     for _ in range(2):
-        pool.submit(user="ann")
+        fleet.submit(user="ann")
     with pytest.raises(WouldMissDeadline):
-        pool.submit(user="ann", deadline_s=1)
-    for _ in range(round(MEMORY_S)):
-        pool.start()  # Renews the lease.
-        pool.wait(1)
-    pool.submit(user="ann", deadline_s=1)
+        fleet.submit(user="ann", deadline_s=1)
+    fleet.wait(MEMORY_S)
+    fleet.submit(user="ann", deadline_s=1)
 
 
 @pytest.mark.parametrize("priority", ["P1", "P2"])
 @pytest.mark.parametrize("is_known", [False, True])
 def test_one_users_slow_backlog_does_not_get_another_refused(priority: str, is_known: bool) -> None:
     """Neither the length of the backlog nor its run times count against others."""
-    pool = Pool(slots=1)
-    pool.teach("hog", 10)
+    fleet = Pool(slots=1)
+    fleet.teach("hog", 10)
     if is_known:
-        pool.teach("ann", 0.1)
+        fleet.teach("ann", 0.1)
     for _ in range(100):
-        pool.submit(priority=priority, user="hog")
+        fleet.submit(priority=priority, user="hog")
     with pytest.raises(WouldMissDeadline):
-        pool.submit(user="hog", deadline_s=60)
+        fleet.submit(user="hog", deadline_s=60)
     for _ in range(5):
-        pool.submit(user="ann", deadline_s=1)
+        fleet.submit(user="ann", deadline_s=1)
 
 
 def test_a_long_line_refuses_only_its_own_user() -> None:
     """Free slots do not help a serial task."""
-    pool = Pool()
-    pool.teach("ann", 1, "chat")
+    fleet = Pool()
+    fleet.teach("ann", 1, "chat")
     with suppress(WouldMissDeadline):
         for _ in range(10):
-            pool.submit("chat", user="ann", deadline_s=4)
-    assert len(pool.machine.table.entries) == 4
-    pool.submit("chat", user="bob", deadline_s=0.5)
+            fleet.submit("chat", user="ann", deadline_s=4)
+    assert len(fleet.worker.owner.entries) == 4
+    fleet.submit("chat", user="bob", deadline_s=0.5)
 
 
 def test_a_late_task_runs_only_if_no_other_wants_the_slot() -> None:
     """A prediction never leaves a slot free."""
-    pool = Pool(slots=1)
-    pool.teach("ann", 1)
-    pool.submit(user="ann")
-    skipped, last = (pool.submit(user="ann", deadline_s=5) for _ in range(2))
-    pool.wait(4.5)
-    pool.finish()
-    assert pool.stored[skipped].error == "it was not started, because only 0.5 s were left until its deadline"
-    assert [each.task_id for each in pool.assigned] == [last]
+    fleet = Pool(slots=1)
+    fleet.teach("ann", 1)
+    fleet.submit(user="ann")
+    skipped, last = (fleet.submit(user="ann", deadline_s=5) for _ in range(2))
+    fleet.wait(4.5)
+    fleet.finish()
+    assert fleet.task(skipped).error == "it was not started, because only 0.5 s were left until its deadline"
+    assert [each.task_id for each in fleet.assigned] == [last]
 
 
 def test_missed_deadlines_do_not_count_against_an_instance() -> None:
     """Otherwise callers could have instances ejected by allowing too little time."""
-    pool = Pool(slots=1)
-    pool.attach("w2", slots=1, names=("second",))
+    fleet = Pool(slots=1)
+    fleet.attach("w2", slots=1, names=("second",))
     for number in range(50):
-        pool.submit(user=f"user{number}", deadline_s=0.01)
-        pool.wait(0.01)
-        pool.finish("TIMED_OUT")
-    assert pool.machine.routable_slots(pool.clock.monotonic()) == 2
+        fleet.submit(user=f"user{number}", deadline_s=0.01)
+        fleet.wait(0.01)
+        fleet.finish("TIMED_OUT")
+    assert fleet.metrics()["slots"] == 2
 
 
 class Families(Pool):
@@ -178,23 +172,22 @@ class Families(Pool):
         self.children: dict[str, list[str]] = {}
 
     def serve(self, counts: Counter[str]) -> None:
-        for parent_id in list(self.machine.table.parents):
-            if not self.machine.table.entries.keys() & self.children[parent_id]:
-                self.turn(partial(self.machine.wake, parent_id), parent_id)
-        while parent := next((each for each in self.assigned if each.name == "second"), None):
-            self.assigned.remove(parent)
-            children, frame = self.children.setdefault(parent.task_id, []), result_frame(parent, "REJECTED")
-            if not parent.is_resumed:
-                with suppress(WouldMissDeadline):
-                    for _ in range(self.width):
-                        children += [
-                            self.submit(user=parent.user, caller_id=parent.task_id, deadline_s=parent.timeout_s)
-                        ]
-                    frame = result_frame(parent, "SUSPENDED", wait={"children": children})
-            elif all(self.stored[each].state == TASK_STATE_SUCCEEDED for each in children):
-                frame = result_frame(parent)
-                counts["families"] += 1
-            self.send("w1", frame)
+        while parent := next((each for each in self.assigned if each.assignment.name == "second"), None):
+            if children := self.children.setdefault(parent.task_id, []):
+                states = self.states(*children).split()
+                if set(states) == {"succeeded"}:
+                    counts["families"] += 1
+                    parent.finish()
+                elif unfinished := [each for each, state in zip(children, states, strict=True) if state in UNFINISHED]:
+                    parent.suspend(children=unfinished)
+                else:
+                    parent.finish("REJECTED")
+                continue
+            try:
+                children += (parent.child(deadline_s=parent.assignment.timeout_s) for _ in range(self.width))
+                parent.suspend(children=children)
+            except WouldMissDeadline:
+                parent.finish("REJECTED")
         super().serve(counts)
 
 
@@ -202,10 +195,10 @@ class Families(Pool):
 @pytest.mark.parametrize("width", [1, 3])
 def test_a_pool_that_is_overloaded_with_parents_finishes_whole_families(width: int, users: int) -> None:
     """The excess is refused on arrival, although a parent itself hardly uses a slot."""
-    pool, capacity_per_s = Families(width), CAPACITY_PER_S / width
+    fleet, capacity_per_s = Families(width), CAPACITY_PER_S / width
 
     def load(seconds: float, factor: float) -> Counter[str]:
-        return pool.load(seconds, factor * capacity_per_s, lambda: f"user{pool.rng.randrange(users)}", "second")
+        return fleet.load(seconds, factor * capacity_per_s, lambda: f"user{fleet.rng.randrange(users)}", "second")
 
     load(3, 3)
     overloaded = load(10, 3)
@@ -217,58 +210,55 @@ def test_a_pool_that_is_overloaded_with_parents_finishes_whole_families(width: i
 
 def test_descendants_overtake_another_user_only_a_few_times() -> None:
     """A whole chain shares one allowance."""
-    pool = Pool(slots=1)
-    last, other = pool.submit(user="hog", deadline_s=100), pool.submit(user="ann")
+    fleet = Pool(slots=1)
+    last, other = fleet.submit(user="hog", deadline_s=100), fleet.submit(user="ann")
     for _ in range(17):
-        assert pool.assigned[0].task_id == last
-        last = pool.submit(user="hog", deadline_s=100, caller_id=last)
-        pool.finish()
-    assert pool.assigned[0].task_id == other
+        assert fleet.assigned[0].task_id == last
+        last = fleet.assigned[0].child(deadline_s=100)
+        fleet.finish()
+    assert fleet.assigned[0].task_id == other
 
 
 def test_a_failover_is_not_taken_for_run_time() -> None:
     """The result of an adopted attempt may have waited for the new dispatcher."""
-    pool = Pool(slots=1)
-    first = hello("w1")
-    first.hello.held.add(task_id=pool.submit(user="ann"), attempt=1)
-    pool.clock.advance(5)
-    pool.restart()
-    pool.send("w1", first)
-    pool.finish()
+    fleet = Pool(slots=1)
+    fleet.submit(user="ann")
+    fleet.wait(5)
+    fleet.failover()
+    fleet.finish()
     for _ in range(4):
-        pool.submit(user="ann", deadline_s=6)
+        fleet.submit(user="ann", deadline_s=6)
 
 
 @pytest.mark.parametrize("users", [1, 30, 5000])
 def test_a_new_dispatcher_learns_run_times_from_a_stale_backlog(users: int) -> None:
     """Its first tasks are all stopped at their deadlines."""
-    pool = Pool(slots=0)
+    fleet = Pool(slots=0)
 
     def user() -> str:
-        return f"user{pool.rng.randrange(users)}"
+        return f"user{fleet.rng.randrange(users)}"
 
-    pool.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
-    pool.attach(slots=SLOTS)
-    pool.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
-    assert pool.load(4, 3 * CAPACITY_PER_S, user)["SUCCEEDED"] >= 0.8 * 4 * CAPACITY_PER_S
+    fleet.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
+    fleet.attach(slots=SLOTS)
+    fleet.load(DEADLINE_S, 3 * CAPACITY_PER_S, user)
+    assert fleet.load(4, 3 * CAPACITY_PER_S, user)["SUCCEEDED"] >= 0.8 * 4 * CAPACITY_PER_S
 
 
 def test_a_deadline_holds_on_a_silent_instance() -> None:
     """The instance gets no new work, and its other tasks keep their lease."""
-    pool = Pool()
-    late, other = pool.submit(deadline_s=5), pool.submit(deadline_s=60)
-    pool.wait(4)
-    assert pool.machine.wake_at_s == pytest.approx(pool.clock.monotonic() + 1)
-    pool.wait(1)
-    assert (pool.stored[late].state, pool.stored[other].state) == (TASK_STATE_EXPIRED, TASK_STATE_RUNNING)
-    assert not pool.stored[pool.submit()].attempts
+    fleet = Pool()
+    late, other = fleet.submit(deadline_s=5), fleet.submit(deadline_s=60)
+    fleet.instances["w1"].is_frozen = True
+    fleet.wait(5)
+    assert (fleet.task(late).state, fleet.task(other).state) == (TASK_STATE_EXPIRED, TASK_STATE_RUNNING)
+    assert not fleet.task(fleet.submit()).attempts
 
 
 def test_a_late_child_expires_its_parent_and_spares_the_instance() -> None:
     """Ejecting instances would make the overload worse."""
-    pool = Pool(slots=1)
-    pool.attach("w2", slots=1, names=("second",))
+    fleet = Pool(slots=1)
+    fleet.attach("w2", slots=1, names=("second",))
     for number in range(10):
-        pool.submit(user=f"user{number}", deadline_s=10)
-        assert pool.stored[pool.finish("FAILED", is_child_late=True)].state == TASK_STATE_EXPIRED
-    assert pool.machine.routable_slots(pool.clock.monotonic()) == 2
+        fleet.submit(user=f"user{number}", deadline_s=10)
+        assert fleet.task(fleet.finish("FAILED", is_child_late=True)).state == TASK_STATE_EXPIRED
+    assert fleet.metrics()["slots"] == 2

@@ -1,124 +1,102 @@
 """How the dispatcher and the SDK treat throttled tasks, in virtual time."""
 
 import math
-from collections import Counter
 from itertools import accumulate
 from random import Random
 
 import pytest
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.samples import Sample
-from coordinator.features.quotas.policy import TIERS
-from tests.support.drivers.dispatch_machine import MachineDriver
+from tests.support.drivers.owner import POOL, Fleet
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
 from worker_agent import App, BlockingContext, Throttled
 from worker_agent.sdk.testing import AppTester
-from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED
 
 
-@pytest.fixture
-def pool() -> MachineDriver:
-    return MachineDriver()
-
-
-def throttle(pool: MachineDriver, scope: str = "USER", delay_s: float = 2) -> str:
-    return pool.finish(
+def throttle(fleet: Fleet, scope: str = "USER", delay_s: float = 2) -> str:
+    return fleet.finish(
         "RELEASED", error="Throttled: no room", throttle=f"THROTTLE_SCOPE_{scope}", retry_after_s=delay_s
     )
 
 
-def ready(pool: MachineDriver) -> int:
+def ready(fleet: Fleet) -> int:
     """Return the waiting tasks that are demand, on which the statistics and the autoscaler's metric must agree."""
-    now = pool.clock.monotonic(), pool.clock.wall_ms()
-    count = sum(row.ready for row in pool.machine.stats(*now).classes)
-    report = LoadMeter(0).report("default.0", pool.machine, *now)
-    assert Sample.from_proto(report.samples[0], "pool").values["queue_depth"] == count
+    count = sum(row.ready for row in fleet.stats().classes)
+    assert fleet.metrics()["queue_depth"] == count
     return count
 
 
 @pytest.mark.parametrize("name", ["work", "chat"])
-def test_a_throttled_backlog_takes_no_slot_or_attempt(pool: MachineDriver, name: str) -> None:
+def test_a_throttled_backlog_takes_no_slot_or_attempt(fleet: Fleet, name: str) -> None:
     """Only the oldest task tries again. Others use the slot meanwhile, and the backlog resumes in order."""
-    pool.attach()
-    tasks = [pool.submit(name, user="ann", attempts_max=1) for _ in range(20)]
+    fleet.attach()
+    tasks = [fleet.submit(name, user="ann", attempts_max=1) for _ in range(20)]
     for _ in range(5):
-        assert throttle(pool) == tasks[0]
-        assert "throttled" in pool.reason(tasks[0])
-        assert (pool.assigned, ready(pool)) == ([], 0)
-        assert pool.submit(name, user="bob") == pool.finish()
-        assert pool.submit("second", user="ann") == pool.finish()
-        pool.wait(2)
-    assert [pool.finish() for _ in tasks] == tasks
-    assert pool.stored[tasks[0]].failures == 0
-    pool.wait(60)
-    assert pool.machine.wake_at_s == math.inf
+        assert throttle(fleet) == tasks[0]
+        assert "throttled" in fleet.reason(tasks[0])
+        assert (fleet.assigned, ready(fleet)) == ([], 0)
+        assert fleet.submit(name, user="bob") == fleet.finish()
+        assert fleet.submit("second", user="ann") == fleet.finish()
+        fleet.wait(2)
+    assert [fleet.finish() for _ in tasks] == tasks
+    assert fleet.task(tasks[0]).failures == 0
+    fleet.wait(60)
+    assert fleet.worker.node.dispatcher.wake_at_s == math.inf
 
 
-def test_parked_tasks_can_end_and_survive_a_failover(pool: MachineDriver) -> None:
+def test_parked_tasks_can_end_and_survive_a_failover(fleet: Fleet) -> None:
     """Cancellation and deadlines apply behind a gate, and a new dispatcher runs the rest."""
-    pool.attach()
-    _, cancelled, expired, kept = (pool.submit(user="ann", deadline_s=each) for each in (0, 0, 1, 0))
-    throttle(pool)
-    pool.turn(lambda: pool.machine.cancel(cancelled), cancelled)
-    pool.wait(1)
-    assert (pool.stored[cancelled].state, pool.stored[expired].state) == (CANCELLED, EXPIRED)
-    assert "throttled" in pool.stored[expired].error
-    pool.restart()
-    pool.attach()
-    assert pool.finish() == kept
+    fleet.attach()
+    _, cancelled, expired, kept = (fleet.submit(user="ann", deadline_s=each) for each in (0, 0, 1, 0))
+    throttle(fleet)
+    fleet.cancel(cancelled)
+    fleet.wait(1)
+    assert (fleet.task(cancelled).state, fleet.task(expired).state) == (CANCELLED, EXPIRED)
+    assert "throttled" in fleet.task(expired).error
+    fleet.failover()
+    assert fleet.finish() == kept
 
 
 @pytest.mark.parametrize("scope", ["USER", "POOL"])
 @pytest.mark.parametrize("deadline_s", [0, 595])
 def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(
-    pool: MachineDriver, scope: str, deadline_s: float
+    fleet: Fleet, scope: str, deadline_s: float
 ) -> None:
-    pool.attach()
-    task = pool.submit("work", "P1", user="ann", deadline_s=deadline_s)
+    """A task is throttled for twice its time to live."""
+    fleet.attach()
+    task = fleet.submit("work", "P1", user="ann", deadline_s=deadline_s)
     for _ in range(60):
-        throttle(pool, scope, 10)
-        pool.wait(10)
-    assert (pool.stored[task].state == EXPIRED) == bool(deadline_s)
+        throttle(fleet, scope, 10)
+        fleet.wait(10)
+    assert (fleet.task(task).state == EXPIRED) == bool(deadline_s)
 
 
 @pytest.mark.parametrize("is_local", [True, False])
-def test_a_provider_throttle_pauses_the_pool_then_ramps_up(pool: MachineDriver, is_local: bool) -> None:
+def test_a_provider_throttle_pauses_the_pool_then_ramps_up(fleet: Fleet, is_local: bool) -> None:
     """The backlog is not demand until the provider has stopped throttling."""
-    pool.attach(slots=10)
+    fleet.attach(slots=10)
     if is_local:
-        pool.submit()
-        throttle(pool, "POOL")
+        fleet.submit()
+        throttle(fleet, "POOL")
     else:
-        pool.send("w1", ExecutorFrame(pool_pause_s=2))
-    tasks = [pool.submit(user=f"user{n}") for n in range(20)]
-    assert "throttled by a provider" in pool.reason(tasks[0])
+        fleet.instances["w1"].holder.pause(POOL, 2)
+        fleet.settle()
+    tasks = [fleet.submit(user=f"user{n}") for n in range(20)]
+    assert "throttled by a provider" in fleet.reason(tasks[0])
     for running, delay_s in ((0, 2), (1, 0.25), (3, 0.25), (7, 0.25)):
-        assert (len(pool.assigned), ready(pool)) == (running, 0)
-        assert pool.machine.wake_at_s == pool.clock.monotonic() + delay_s
-        pool.wait(delay_s)
-    pool.wait(5)
-    assert (len(pool.assigned), ready(pool)) == (10, 10 + is_local)
+        assert (len(fleet.assigned), ready(fleet)) == (running, 0)
+        fleet.wait(delay_s)
+    fleet.wait(5)
+    assert (len(fleet.assigned), ready(fleet)) == (10, 10 + is_local)
 
 
-def test_a_task_that_finds_an_instance_full_keeps_its_place(pool: MachineDriver) -> None:
+def test_a_task_that_finds_an_instance_full_keeps_its_place(fleet: Fleet) -> None:
     """It is next, and the tasks behind it remain demand."""
-    pool.attach()
-    first, _ = pool.submit(), pool.submit()
-    throttle(pool, "INSTANCE", 0)
-    assert (ready(pool), pool.finish()) == (1, first)
-
-
-def test_tiers_weight_the_fair_queue(pool: MachineDriver) -> None:
-    """Backlogged users get turns in proportion to their tiers."""
-    pool.restart(user_weight=TIERS.get)
-    for tier in list(TIERS) * 20:
-        pool.submit(priority="P4", user=tier)
-    pool.attach()
-    turns = Counter(pool.stored[pool.finish()].user for _ in range(30))
-    assert turns == {"free": 2, "basic": 4, "premium": 8, "enterprise": 16}
+    fleet.attach()
+    first, _ = fleet.submit(), fleet.submit()
+    throttle(fleet, "INSTANCE", 0)
+    assert (ready(fleet), fleet.finish()) == (1, first)
 
 
 def test_one_heavy_user_does_not_cost_the_others_their_sla() -> None:

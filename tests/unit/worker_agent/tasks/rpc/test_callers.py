@@ -1,5 +1,7 @@
 """Task ids, and what handlers and user tokens learn about other users."""
 
+from typing import Any
+
 import pytest
 
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
@@ -7,30 +9,36 @@ from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.model import new_task_id
 from tests.support.apps.users import app
-from tests.support.drivers.dispatcher import LocalPool, hello, submission
+from tests.support.drivers.owner import POOL, Fleet
 from worker_agent.sdk.testing import AppTester
-from worker_agent.tasks.rpc import queries
 from worker_agent.tasks.rpc.callers import Caller
 
 
 def test_a_task_id_depends_on_the_secret_and_the_parent() -> None:
     """A key always gives the same id, which neither an outsider nor the user's own submission can produce."""
     keyed = TaskSubmission(name="work", user="ann", idempotency_key="k")
-    child = TaskSubmission(name="work", user="ann", idempotency_key="k", parent_id="p")
+    child = TaskSubmission(name="work", user="ann", idempotency_key="k", parent_id=f"{0:016x}-{0:024x}")
     unkeyed = TaskSubmission(name="work", user="ann", nonce="k")
     cases = [(keyed, b"a"), (keyed, b"a"), (keyed, b"b"), (child, b"a"), (unkeyed, b"a")]
-    assert len({new_task_id(each, "pool.0", secret) for each, secret in cases}) == 4
+    assert len({new_task_id(each, secret) for each, secret in cases}) == 4
 
 
-async def test_a_wait_reason_does_not_count_other_users_tasks() -> None:
+def test_a_wait_reason_does_not_count_other_users_tasks(fleet: Fleet) -> None:
     """The redaction matches the dispatcher's real wording."""
-    async with LocalPool() as pool:
-        dispatcher, caller = await pool.dispatcher(), Caller("token", "web", Scope("ann"))
-        dispatcher.attach(hello("w1", slots=0))
-        task = await queries.get_task(dispatcher, (await pool.submit(submission(user="ann"))).id)
-        assert "other tasks queued" in task.waiting_reason
-        assert caller.redact(task).waiting_reason == f"no free slot in pool {task.pool}"
-        assert caller.redact(Task(waiting_reason="it awaits the result of task x")).waiting_reason.endswith("result")
+    caller = Caller("token", "web", Scope("ann"))
+    fleet.attach()
+    fleet.submit(user="bob")
+    task = fleet.task(fleet.submit(user="ann"))
+    assert "other tasks queued" in task.waiting_reason
+    assert caller.redact(task).waiting_reason == f"no free slot in pool {POOL}"
+    assert caller.redact(Task(waiting_reason="it awaits the result of task x")).waiting_reason.endswith("result")
+
+
+@pytest.mark.parametrize("fields", [{"is_committed": True}, {"schedule": "beat"}, {"caller_id": "a"}, {"id": "a"}])
+def test_a_caller_cannot_pose_as_an_owner(fields: dict[str, Any]) -> None:
+    """It would skip validation, hold up a schedule, or take another task's place."""
+    with pytest.raises(Forbidden):
+        Caller("token", "token/web").check_origin(TaskSubmission(**fields))
 
 
 async def test_the_tester_keeps_handlers_to_their_own_user() -> None:

@@ -1,0 +1,141 @@
+"""Children, of the same user and of a user with another owner."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordinator.common.model.errors import InvalidArguments
+from tests.support.drivers.owner import DAY_S, Attempt, Fleet
+from worker_agent.tasks.owner.machine import Owner
+
+
+@pytest.fixture
+def fleet() -> Fleet:
+    """Return two workers, and a running parent on the first. Nothing runs the children, which are `second`."""
+    fleet = Fleet(workers=2)
+    fleet.catalog.tasks["work"].cross_user = True
+    fleet.attach(names=("work",))
+    fleet.submit(user=fleet.user_of(fleet.worker))
+    return fleet
+
+
+@pytest.fixture
+def parent(fleet: Fleet) -> Attempt:
+    return fleet.assigned[0]
+
+
+@pytest.fixture(params=[0, 1], ids=["same user", "other owner"])
+def user(fleet: Fleet, request: pytest.FixtureRequest) -> str:
+    return fleet.user_of(fleet.workers[request.param])
+
+
+def test_a_cancellation_continues_after_a_failover(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """The parent is waiting for a retry. A detached child is left alone."""
+    children = [parent.child("second", user=user, is_detached=each) for each in (False, True)]
+    parent.finish("FAILED", retry_after_s=600)
+    fleet.worker.holds_jobs = True
+    fleet.cancel(parent.task_id)
+    fleet.failover()
+    assert fleet.states(parent.task_id, *children) == "cancelled cancelled waiting"
+
+
+def test_a_cancellation_follows_a_child_that_is_still_on_its_way(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """Letters to one destination keep their order."""
+    fleet.worker.holds_jobs = True
+    parent.write(changes={"children": [{"submission": {"name": "second", "user": user, "delay_s": 60}}]})
+    fleet.cancel(parent.task_id)
+    fleet.failover()
+    fleet.attach("w2")
+    fleet.wait(61)
+    assert fleet.assigned == [parent]
+
+
+def test_a_cancellation_passes_through_a_child_that_has_ended(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """It reaches the grandchild."""
+    fleet.attach("w2", names=("second",))
+    parent.child("second", user=user)
+    grandchild = fleet.assigned[1].child("chat")
+    fleet.assigned[1].finish()
+    fleet.cancel(parent.task_id)
+    assert fleet.states(grandchild) == "cancelled"
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_a_childs_end_reaches_its_parent(fleet: Fleet, parent: Attempt, user: str, is_suspended: bool) -> None:
+    """The owners are replaced during the wait."""
+    child = parent.child("second", user=user)
+    assert not parent.ask(result_of=child).tasks
+    if is_suspended:
+        parent.suspend(children=[child])
+    fleet.failover()
+    fleet.attach("w2", names=("second",))
+    fleet.assigned[-1].finish(result="7")
+    reply = fleet.assigned[0].ask(result_of=child) if is_suspended else parent.replies[2]
+    assert reply.tasks[0].result == "7"
+
+
+def test_a_parent_that_nobody_wakes_asks_again(fleet: Fleet, parent: Attempt) -> None:
+    """The child's shard was restored from a backup that does not have it."""
+    parent.suspend(children=[parent.child("second", user=fleet.user_of(fleet.workers[1]))])
+    fleet.workers[1].rows.users_of.clear()
+    fleet.failover()
+    assert not fleet.assigned
+    fleet.wait(3)
+    assert fleet.finish() == parent.task_id
+
+
+def test_a_refused_child_is_an_error_for_its_parent(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """A child that is asked for again is the same one."""
+    assert len({parent.child("second", user=user, idempotency_key="k") for _ in range(2)}) == 1
+    fleet.refusal = InvalidArguments("no")
+    with pytest.raises(InvalidArguments):
+        parent.child("second", user=user)
+
+
+def test_the_delay_of_a_child_counts_from_the_commit(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """Its letter is held up for most of it."""
+    fleet.worker.holds_jobs = True
+    parent.finish(write={"changes": {"children": [{"submission": {"name": "work", "user": user, "delay_s": 500}}]}})
+    fleet.wait(400)
+    fleet.failover()
+    fleet.wait(99)
+    assert not fleet.assigned
+    fleet.wait(1)
+    assert fleet.assigned[0].assignment.user == user
+
+
+def test_a_replayed_parent_replays_its_failed_child(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """It would otherwise fail again at once."""
+    fleet.attach("w2", names=("second",))
+    child = parent.child("second", user=user)
+    for _ in range(2):
+        fleet.assigned[-1].finish("REJECTED")
+    fleet.wait(1)
+    fleet.call(Owner.replay, parent.task_id)
+    assert not fleet.assigned[0].ask(result_of=child).tasks
+    assert fleet.states(child) == "running"
+
+
+@pytest.mark.parametrize("outcome", ["SUSPENDED", "REJECTED"])
+def test_a_child_is_kept_while_its_caller_can_run(fleet: Fleet, parent: Attempt, user: str, outcome: str) -> None:
+    """A dead letter can. So can a caller whose owner does not answer."""
+    child = parent.child("second", user=user)
+    fleet.cancel(child)
+    parent.finish(outcome, wait={"until_unix_ms": fleet.clock.wall_ms() + 3000 * DAY_S})
+    fleet.sweep(2 * DAY_S)
+    assert fleet.states(child) == "cancelled"
+    fleet.cancel(parent.task_id)
+    fleet.sweep(6 * DAY_S)
+    fleet.sweep(DAY_S)
+    assert fleet.states(parent.task_id, child) == "gone gone"
+
+
+def test_a_finished_parent_is_kept_while_its_child_runs(fleet: Fleet, parent: Attempt, user: str) -> None:
+    """Nothing of either remains afterwards."""
+    child = parent.child("second", user=user, delay_s=30 * DAY_S)
+    parent.finish()
+    fleet.sweep(2 * DAY_S)
+    assert fleet.states(parent.task_id) == "succeeded"
+    fleet.cancel(child)
+    fleet.sweep(DAY_S)
+    assert not any(worker.rows.users("", 1) for worker in fleet.workers)

@@ -1,0 +1,118 @@
+"""How long tasks are kept, and how they are listed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1 import state_pb2
+from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse
+from coordinator.common.model import HASH_SPACE
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.scope import Scope
+from coordinator.features.tasks.settings import TaskSettings
+from tests.support.drivers.owner import DAY_S, Fleet
+from worker_agent.state import bulk, writes
+from worker_agent.tasks.owner import queries
+from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.retention import YOUNG_LEASES
+
+
+def listed(fleet: Fleet, **filters: Any) -> list[str]:
+    page = ListTasksResponse()
+    for _ in queries.list_tasks([fleet.worker.owner], ListTasksRequest(**filters), Scope(), page):
+        pass
+    assert "secret" not in str(page)
+    return [task.id for task in page.tasks]
+
+
+@pytest.mark.parametrize("user", ["ann", ""])
+def test_an_idempotency_key_lives_exactly_as_long_as_its_task(fleet: Fleet, user: str) -> None:
+    """A dead letter is kept for longer. Nothing of either remains, however long their journals are."""
+    fleet.attach()
+    task = fleet.submit(user=user, idempotency_key="k")
+    for _ in range(250):
+        fleet.assigned[0].write(steps=[b"step"])
+    fleet.finish(result="1")
+    dead = fleet.submit(user=user)
+    fleet.finish("REJECTED")
+    fleet.failover()
+    fleet.sweep(DAY_S - 1)
+    assert fleet.task(fleet.submit(user=user, idempotency_key="k")).result == "1"
+    fleet.sweep(1)
+    assert fleet.states(task, dead) == "gone failed"
+    fleet.sweep(6 * DAY_S)
+    assert not fleet.worker.rows.users("", 1)
+    assert fleet.submit(user=user, idempotency_key="k") == fleet.finish() == task
+
+
+def test_expired_tasks_can_be_replayed_but_are_not_dead_letters(fleet: Fleet) -> None:
+    """The new result gets a full time to live."""
+    task = fleet.submit(deadline_s=1)
+    fleet.wait(2)
+    fleet.failover()
+    fleet.sweep(0.9 * DAY_S)
+    assert (listed(fleet, states=[EXPIRED]), fleet.metrics()["dead_letters"]) == ([task], 0)
+    fleet.call(Owner.replay, task)
+    fleet.attach()
+    fleet.finish()
+    fleet.sweep(0.9 * DAY_S)
+    assert fleet.states(task) == "succeeded"
+
+
+def test_the_budget_takes_the_oldest_results_of_the_heaviest_user() -> None:
+    """It spares dead letters, and results that their callers have had no time to fetch."""
+    fleet, ids = Fleet(TaskSettings(history_bytes_max=100_000)), []
+    fleet.attach()
+    for number, user in enumerate(["bob"] + ["ann"] * 12):
+        ids.append(fleet.submit(user=user))
+        fleet.finish("REJECTED" if number == 1 else "SUCCEEDED", result="1" * 10_000)
+        fleet.wait(0.01)
+    fleet.failover()
+    fleet.sweep()
+    assert listed(fleet) == ids[::-1]
+    fleet.sweep(YOUNG_LEASES * fleet.settings.lease_s)
+    assert listed(fleet) == [*ids[:2], *ids[-7:]][::-1]
+
+
+def test_dead_letters_are_counted_listed_and_replayed(fleet: Fleet) -> None:
+    """They survive a failover, and lists contain no payloads."""
+    fleet.attach()
+    first, second = (fleet.submit(user=user, attempts_max=1, arguments='{"secret":1}') for user in ("ann", "bob"))
+    for _ in range(2):
+        fleet.finish("FAILED", error="secret")
+    fleet.failover()
+    assert (listed(fleet, states=[FAILED]), fleet.metrics()["dead_letters"]) == ([second, first], 2)
+    assert (listed(fleet, user="ann"), listed(fleet, queue="critical")) == ([first], [])
+    fleet.call(Owner.replay, first)
+    fleet.finish(result='"secret"')
+    assert [attempt.number for attempt in fleet.task(first).attempts] == [1, 2]
+    assert (listed(fleet, states=[SUCCEEDED]), fleet.metrics()["dead_letters"]) == ([first], 1)
+
+
+def test_a_period_finds_tasks_behind_any_number_of_newer_ones(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It goes by the time of submission, also for a task that finished after the period or is still waiting."""
+    monkeypatch.setattr("coordinator.features.tasks.model.LIST_TASKS_MAX", 3)
+    ids, start_ms = [], fleet.clock.wall_ms()
+    fleet.attach()
+    for number in range(12):
+        ids.append(fleet.submit(delay_s=999 * (number == 2)))
+        fleet.wait(0.5)
+        if number != 2:
+            fleet.finish()
+        fleet.wait(0.5)
+    assert listed(fleet, limit=3, since_unix_ms=start_ms + 1, until_unix_ms=start_ms + 3_000) == ids[3:0:-1]
+    assert listed(fleet, limit=3, since_unix_ms=start_ms + 10_001) == ids[11:]
+
+
+def test_the_rows_of_tasks_are_hidden_but_backed_up(fleet: Fleet) -> None:
+    """The State API reaches none of them, and does not list a user who has only tasks."""
+    fleet.submit(user="ann")
+    rows = fleet.worker.rows
+    assert not writes.scan(state_pb2.ScanRequest(user="ann"), rows).items
+    with pytest.raises(InvalidRequest, match="reserved"):
+        writes.check_read(state_pb2.ReadRequest(user="ann", keys=rows.keys("ann", 1)))
+    assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == []
+    assert [page.user for batch in bulk.export_users(rows, 0, HASH_SPACE) for page in batch.users] == ["ann"]

@@ -1,0 +1,158 @@
+"""Schedules, which turns of Ann write."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.common.model.errors import InvalidArguments, QueueFull, Refused
+from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULES_MAX, TIMER_PREFIX
+from coordinator.features.schedules.model import define, time_after
+from tests.support.drivers.owner import DAY_S, Fleet
+from worker_agent.tasks.owner.machine import Owner
+
+
+class Schedules(Fleet):
+    """Turns run `second`, and the schedule "beat" runs `work`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.attach(slots=5)
+
+    def commit(self, **definitions: ScheduleDefinition | None) -> str:
+        """Run a turn that writes or deletes schedules, and return its error."""
+        turn = self.submit("second", user="ann")
+        values = {name: each.SerializeToString() if each else b"" for name, each in definitions.items()}
+        self.assigned[-1].finish(write={"changes": {"schedules": values}})
+        return self.task(turn).error
+
+    def schedule(self, arguments: dict[str, int] | None = None, **options: Any) -> None:
+        assert not self.commit(beat=define("work", arguments, **options))
+
+    def until_due(self, every_s: float) -> None:
+        timing, now_ms = define("work", None, every_s=every_s).timing, self.clock.wall_ms()
+        self.wait((time_after("ann", "beat", timing, now_ms) - now_ms) / 1000)
+
+    def runs(self, seconds: int, step_s: int = 10) -> int:
+        """Finish each run soon after it starts, and count them."""
+        count = 0
+        for _ in range(seconds // step_s):
+            self.wait(step_s)
+            count += bool(self.assigned and self.finish())
+        return count
+
+
+@pytest.fixture
+def fleet() -> Schedules:
+    return Schedules()
+
+
+def test_a_schedule_runs_once_after_an_outage(fleet: Schedules) -> None:
+    """A new owner finds it, and ten missed times count as one."""
+    fleet.schedule(every_s=3600)
+    fleet.worker.holds_jobs = True
+    fleet.until_due(3600)
+    fleet.wait(9 * 3600)
+    fleet.failover()
+    assert (fleet.runs(3000), fleet.runs(3600)) == (1, 1)
+
+
+def test_repeating_the_call_postpones_nothing(fleet: Schedules) -> None:
+    """Turns come more often than the schedule is due."""
+    runs = 0
+    for _ in range(30):
+        fleet.schedule(every_s=100)
+        runs += fleet.runs(10)
+    assert runs == 3
+
+
+def test_a_refused_run_is_submitted_later_with_the_newest_definition(fleet: Schedules) -> None:
+    """A full queue costs neither the run nor a replacement made meanwhile."""
+    fleet.refusal = QueueFull("full")
+    fleet.schedule({"n": 1}, every_s=3600)
+    fleet.until_due(3600)
+    fleet.schedule({"n": 2}, every_s=3600)
+    fleet.refusal = None
+    fleet.wait(60)
+    assert [each.assignment.arguments for each in fleet.assigned] == ['{"n":2}']
+
+
+def test_a_deleted_schedule_does_not_submit_its_refused_run(fleet: Schedules) -> None:
+    """Its rows go too."""
+    fleet.refusal = QueueFull("full")
+    fleet.schedule(every_s=60)
+    fleet.wait(100)
+    fleet.commit(beat=None)
+    fleet.refusal = None
+    assert not fleet.runs(100)
+    fleet.sweep(DAY_S)
+    assert not fleet.worker.rows.users("", 1)
+
+
+def test_invalid_arguments_fail_one_run_only(fleet: Schedules) -> None:
+    """A deployment may be rolled back."""
+    fleet.refusal = InvalidArguments("no")
+    fleet.schedule(every_s=3600)
+    fleet.until_due(3600)
+    fleet.refusal = None
+    assert (fleet.runs(3000), fleet.runs(1000)) == (0, 1)
+
+
+def test_a_run_that_expired_unstarted_is_submitted_again(fleet: Schedules) -> None:
+    """The pool was down for longer than the time to live."""
+    fleet.schedule(every_s=DAY_S)
+    fleet.kill()
+    fleet.until_due(DAY_S)
+    fleet.wait(3601)
+    fleet.attach()
+    assert fleet.runs(3600) == 1
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_replayed_run_holds_back_its_schedule(fleet: Schedules, is_deleted: bool) -> None:
+    """It does so even if the name is created again afterwards."""
+    fleet.schedule(every_s=10)
+    fleet.until_due(10)
+    dead = fleet.finish("REJECTED")
+    if is_deleted:
+        fleet.commit(beat=None)
+    fleet.call(Owner.replay, dead)
+    fleet.schedule(every_s=10)
+    fleet.wait(50)
+    assert (len(fleet.assigned), fleet.finish(), fleet.runs(30)) == (1, dead, 3)
+
+
+def test_a_replay_is_refused_beside_an_unfinished_run(fleet: Schedules) -> None:
+    """It is allowed as soon as that has ended, before the schedule's next visit."""
+    fleet.schedule(every_s=3600)
+    fleet.until_due(3600)
+    dead = fleet.finish("REJECTED")
+    fleet.until_due(3600)
+    with pytest.raises(Refused, match="unfinished run"):
+        fleet.call(Owner.replay, dead)
+    fleet.worker.holds_jobs = True
+    fleet.finish()
+    fleet.call(Owner.replay, dead)
+
+
+def test_replaying_a_one_time_run_does_not_renew_its_schedule(fleet: Schedules) -> None:
+    """Nor does a turn that repeats the call meanwhile. It is forgotten after a day."""
+    at = datetime.fromtimestamp(fleet.clock.wall_ms() // 1000, UTC)
+    fleet.schedule(at=at)
+    fleet.call(Owner.replay, fleet.finish("REJECTED"))
+    fleet.schedule(at=at)
+    assert fleet.runs(500) == 1
+    fleet.wait(DAY_S)
+    assert not any(fleet.worker.rows.keys("ann", 1, each) for each in (TIMER_PREFIX, SCHEDULE_PREFIX))
+
+
+def test_a_users_schedules_are_limited_in_rate_and_number(fleet: Schedules) -> None:
+    """A replacement counts too. A schedule can still be repeated, and slow ones added."""
+    fast, slow = (define("work", None, every_s=each) for each in (1, 30 * DAY_S))
+    assert [bool(fleet.commit(**{name: fast})) for name in "aabcd"] == [False] * 4 + [True]
+    assert not fleet.commit(**{f"slow{number}": slow for number in range(SCHEDULES_MAX - 3)})
+    assert "times a minute" in fleet.commit(slow0=fast)
+    assert str(SCHEDULES_MAX) in fleet.commit(extra=slow)
