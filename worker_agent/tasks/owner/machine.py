@@ -213,6 +213,8 @@ class Owner:
     def erase(self, user: str, generation: UserGeneration) -> None:
         """Forget a user whose rows are being deleted. Attempts are revoked, and readers see their tasks cancelled."""
         home = self.home(user)
+        self._count_totals(home, -1)
+        home.totals.Clear()
         was_erasing, home.generation = home.generation.is_erasing, generation
         if was_erasing:
             return
@@ -224,9 +226,7 @@ class Owner:
                 entry.attempt.detach()
             self.move(entry, None)
             del self.entries[entry.id]
-        self._count_totals(home, -1)
         retention.set_stored_bytes(home, 0)
-        home.totals.Clear()
         home.lines, home.visits, home.destinations, home.live_bytes, home.timer_ms = {}, {}, {}, 0, math.inf
         self._rows.clear()
 
@@ -255,7 +255,7 @@ class Owner:
             del self._homes_at[home.hash]
 
     def gate_of(self, task_id: str) -> Home:
-        """Return the home whose writes must be durable before anything is said about a task, even that it is unknown."""
+        """Return the home whose writes must be durable before a task is described, or called unknown."""
         homes = self._homes_at.get(model.task_hash(task_id), [self.gate])
         return homes[0] if len(homes) == 1 else next((each for each in homes if self.row(each, task_id)), homes[0])
 
@@ -645,7 +645,7 @@ class Owner:
                 raise Refused(
                     RefusalReason.PRECONDITION,
                     f"did not replay task {task.id}, because schedule {task.schedule!r} of user {task.user!r} has an "
-                    "unfinished run; any other tasks were replayed. Try again when that run has ended, or drop the task",
+                    "unfinished run; any other tasks were replayed. Try again after that run, or drop the task",
                 )
             schedule_status.claim_replay(status, task, now_ms)
             mutation = Mutation(key=key, put=status.SerializeToString())
@@ -857,7 +857,7 @@ _TIMED = (Phase.DELAYED, Phase.SUSPENDED)
 
 def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
     """Return whether a task that is not due keeps its entry: it holds its line, or its history matters soon."""
-    if entry.line:
+    if entry.line or (task.attempts and task.attempts[-1].is_rate_limited):  # The latter shows the provider's outage.
         return True
     if entry.continues and task.attempts:
         return task.expires_unix_ms - now_ms <= RESIDENT_MS
