@@ -69,6 +69,8 @@ WRITE_BYTES_MAX = 13 << 20
 INLINE_JOURNAL_BYTES = 64 << 10
 WAITING_SHARE = 4
 """A task that waits again may keep one part in this many of the budget, which is also that of its whole shard."""
+USER_BUDGETS = 4
+"""tasks.user_bytes_max refuses only new tasks. Those that were accepted may grow to this many budgets together."""
 FULL_WAIT_BYTES = 512
 """A wake condition of this size fits even a full user."""
 AWAITED_MAX = 100_000
@@ -397,12 +399,17 @@ class Attempt(Claim):
         elif write.HasField("changes") and self.row.has_committed and total_bytes > bytes_max // WAITING_SHARE:
             raise PayloadTooLarge(
                 f"the task waits again with a journal of over {bytes_max // WAITING_SHARE} bytes "
-                f"(tasks.history_bytes_max / {WAITING_SHARE}); record less, or replace an endless loop with ctx.schedule"
+                f"(tasks.history_bytes_max / {WAITING_SHARE}); record less, or replace a loop with ctx.schedule"
             )
         elif total_bytes + size_bytes > bytes_max and total_bytes + size_bytes - write.changes.ByteSize() > bytes_max:
             raise PayloadTooLarge(
                 f"the task's steps, output and log exceed tasks.history_bytes_max ({bytes_max} bytes); "
                 "record less, split the task, or replace an endless loop with ctx.schedule"
+            )
+        elif self.home.live_bytes + self.home.totals.bytes > USER_BUDGETS * bytes_max:
+            raise PayloadTooLarge(
+                f"the journals of its user's unfinished tasks and dead letters exceed {USER_BUDGETS} times "
+                "tasks.history_bytes_max; cancel some tasks or drop dead letters, and then replay this one"
             )
         retractions = [each for each in write.outputs if each.kind != "output"]
         if not all(map(_is_retraction, retractions)):
