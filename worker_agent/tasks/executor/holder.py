@@ -173,6 +173,7 @@ class Holder:
     def ping(self, stream: Stream) -> None:
         """Send a heartbeat now."""
         stream.is_heartbeat_due = True
+        stream.due_loads.update(self.pools)  # Time alone can end `is_shared`.
         stream.wake()
 
     def take_frame(self, stream: Stream) -> InstanceFrame | None:

@@ -64,11 +64,11 @@ class Streams:
         self.on_change()
 
     async def flush(self) -> None:
-        """Return once each attached shard worker has answered all that was sent before this call."""
+        """Return once each connected shard worker has answered all that was sent before this call."""
         sent_s = self._clock.monotonic()
-        for stream in self._attached:
+        for stream in self._holder.streams:  # Even the answer to a hello can have assignments.
             self._holder.ping(stream)
-        while any(each.answered_s < sent_s for each in self._attached):  # noqa: ASYNC110
+        while any(each.answered_s < sent_s for each in self._holder.streams):  # noqa: ASYNC110
             await asyncio.sleep(FLUSH_POLL_S)
 
     async def _follow_map(self) -> None:
