@@ -52,7 +52,7 @@ CASES = [
     Case("budget_nearly_spent", "cluster", "budget_percent", 79, 80, 0, "warning", WARN),
     Case("budget_spent", "cluster", "budgets_spent", 0, 1, 0.5, "critical", PAGE),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
-    Case("dispatcher_unavailable", "pool/gpt", "partitions_silent", 0, 1, 1, "critical", PAGE),
+    Case("dispatcher_unavailable", "pool/gpt", "dispatchers_silent", 0, 1, 1, "critical", PAGE),
     Case(
         "pool_without_instances",
         "pool/gpt",

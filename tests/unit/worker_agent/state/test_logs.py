@@ -74,14 +74,12 @@ async def test_a_bad_write_changes_nothing(ann: Ann, mutation: Mutation) -> None
     assert ann.shard.rows.sequence == 0
 
 
-async def test_a_full_user_refuses_a_task_until_a_trim(ann: Ann) -> None:
+async def test_a_full_user_is_refused_until_a_trim(ann: Ann) -> None:
     await ann.append(*[b"x" * 968] * 99)
     with pytest.raises(Refused, match=r"raise state\.user_bytes_max"):
-        await ann.append(b"x" * 1_000, task_name="chat")
-    response = await ann.read()
-    assert (response.log.end, response.refused_tasks) == (99, ["chat"])
+        await ann.append(b"x" * 1_000)
+    assert (await ann.read()).log.end == 99
     await ann.append(b"x" * 1_000, keep=98)
-    assert not (await ann.read()).refused_tasks
 
 
 def test_one_oversized_write_does_not_stop_a_task_and_refusals_expire() -> None:
@@ -137,8 +135,12 @@ async def test_a_user_is_reported_while_near_a_limit(ann: Ann) -> None:
 async def test_an_attempt_does_not_see_later_appends_or_another_log(ann: Ann) -> None:
     reads: dict[str, Any] = {}
 
+    async def send(request: Any) -> Any:
+        request.user = "ann"
+        return await ann.state.send(request)
+
     async def tail() -> str | None:
-        return await read_log(ann.state.send, "ann", ReadLog("log", 0, 2, 2), reads)
+        return await read_log(send, ReadLog("log", 0, 2, 2), reads)
 
     await ann.append(b"1", b"2", b"3")
     first = await tail()

@@ -4,17 +4,11 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
-from unittest import mock
 
 import pytest
-from worker_agent.tasks.journal.layout import Address
-from worker_agent.tasks.journal.store import Journals
-from worker_agent.tasks.journal.taken import settle, taken_rows
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
-from coordinator.api.v1.journal_pb2 import JournalHead
 from coordinator.api.v1.state_pb2 import Mutation
-from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CorruptData, InvalidRequest, Overloaded, PayloadTooLarge, Refused
 from coordinator.common.runtime.compression import zstd
@@ -170,27 +164,6 @@ async def test_blobs_count_neither_as_state_nor_as_journals(world: World) -> Non
     await world.refer(reference := await transfer.upload(world, DATA))
     assert state_size(world.shard.rows, "ann") == UserSize(1, len(f"key{reference}"))
     assert journal_bytes(world.shard.rows, "ann") < len(DATA) // 100
-
-
-@pytest.mark.parametrize("is_collected", [False, True])
-async def test_a_taken_message_holds_the_result_that_it_shares(is_collected: bool) -> None:
-    world = World(has_bucket=False)
-    journals, reference = Journals(world.state.send, world.clock), await transfer.upload(world, DATA)
-    taker, head = Address.of("taker", "ann"), JournalHead(state=TASK_STATE_SUCCEEDED, result=str(reference))
-    await journals.send(
-        journals.prepare(taker, JournalHead(), 0, head, changes=taken_rows(journals, taker, ["message"]))
-    )
-    await world.collect(3 * is_collected)
-
-    async def hold(reference: Reference, holder: BlobHolder) -> None:
-        await world.rows.open("ann", reference.id, holder, reference.size_bytes)
-
-    router = mock.Mock(blobs=lambda _: mock.Mock(hold=hold))
-    head, _ = await settle(journals, router, Task(id="message", user="ann"))
-    assert head.result == ("" if is_collected else str(reference))
-    world.running.add("message")
-    await world.collect(3)
-    assert is_collected or await transfer.download_value(world, reference) == DATA
 
 
 def test_a_part_cannot_expand_beyond_its_size() -> None:

@@ -21,17 +21,16 @@ def test_the_record_is_a_bounded_prefix_of_the_reads_since_the_last_commit() -> 
     assert list(decode_inputs(recorder.encode())["ReadState", "key"]) == [None, "1"]
 
 
-@pytest.mark.parametrize("partition", ["", "default.0"])
+@pytest.mark.parametrize("is_routed", [False, True])
 @pytest.mark.parametrize(
     ("role", "token", "value"), [(Role.OPERATOR, None, "secret"), (Role.MASTER, None, ""), (Role.WORKER, "token", "")]
 )
 async def test_only_callers_that_may_read_state_get_it(
-    monkeypatch: pytest.MonkeyPatch, partition: str, role: Role, token: str | None, value: str
+    monkeypatch: pytest.MonkeyPatch, is_routed: bool, role: Role, token: str | None, value: str
 ) -> None:
     """That holds also if the worker forwards the call with its own certificate."""
     read = AsyncMock(return_value=ReadJournalResponse(entries=[JournalEntry(kind="inputs", value="secret")]))
     monkeypatch.setattr(service, "caller_of", lambda _: Mock(role=role))
-    monkeypatch.setattr(service, "queries", Mock(read_journal=read))
-    worker = Mock(_caller=AsyncMock(), _router=Mock(read_journal=read), _dispatchers=Mock(get=AsyncMock()))
-    request = ReadJournalRequest(partition=partition, credential=TaskCredential(token=token) if token else None)
+    worker = Mock(_caller=AsyncMock(), _router=Mock(read_journal=read), _with_task=read)
+    request = ReadJournalRequest(is_routed=is_routed, credential=TaskCredential(token=token) if token else None)
     assert (await service.TaskService.ReadJournal(worker, request, Mock())).entries[0].value == value

@@ -248,18 +248,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
                 expected &= name != "GetPoolStats"
-            elif name in (
-                "Open",
-                "Attach",
-                "FindMovedTasks",
-                "GetLine",
-                "GetTaskStates",
-                "TakePending",
-                "AskForTurn",
-                "GetWorkerConfig",
-                "GetClusterKeys",
-                "RegisterApp",
-            ):
+            elif "DispatchService" in method or name in ("Open", "GetWorkerConfig", "GetClusterKeys", "RegisterApp"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
@@ -271,6 +260,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "GetTask",
                 "ReadJournal",
                 "WaitTasks",
+                "FollowTasks",
                 "StreamTask",
                 "CancelTask",
                 "SignalTask",

@@ -3,7 +3,6 @@
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition
-from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import CacheSettings
@@ -29,8 +28,8 @@ def test_an_instance_gets_no_credential_of_a_source_or_the_bucket(password: str)
 
 
 def test_each_user_and_generation_has_a_key() -> None:
-    tasks = [TaskAssignment(user=user, generation=number) for user in ("ann", "bob") for number in (0, 1, 1)]
-    assert len(set(map(make_grants(ManualClock()).user_key, tasks))) == 4
+    grants = make_grants(ManualClock())
+    assert len({grants.user_key(user, number) for user in ("ann", "bob") for number in (0, 1, 1)}) == 4
 
 
 def test_an_instance_may_not_claim_an_unlisted_or_reserved_name() -> None:

@@ -10,11 +10,10 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from coordinator.api.v1.dispatch_pb2 import AttemptTiming, ExecutorFrame
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from tests.support.drivers.dispatcher import POOL
+from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK
 from tests.unit.coordinator.features.monitoring.test_symptoms import Pool
 from worker_agent.sdk import metrics
@@ -23,7 +22,6 @@ from worker_agent.sdk.llm.endpoint import Call, _stream
 from worker_agent.sdk.llm.errors import ModelError
 from worker_agent.sdk.llm.formats import describe
 from worker_agent.sdk.llm.reading import Reading
-from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 
@@ -83,7 +81,7 @@ def test_a_handler_that_hangs(pool: ModelPool, is_deployment: bool) -> None:
     pool.run(1, 1, "SUCCEEDED")
     pool.pass_time(1)
     if is_deployment:
-        pool.meter = LoadMeter(pool.clock.monotonic())
+        pool.failover()
     for _ in range(9):
         assert not pool.problems()
         pool.run(1, 10)
@@ -123,15 +121,8 @@ def test_tasks_that_make_progress_or_wait(pool: ModelPool, field: str) -> None:
     pool.run(1, 1, "SUCCEEDED")
     pool.run(10, 0)
     for _ in range(5):
-        timing = {field: pool.clock.wall_ms()}
-        pool.send(
-            "w1",
-            ExecutorFrame(
-                timings=[
-                    AttemptTiming(task_id=one.task_id, attempt=1, app_version="", **timing) for one in pool.assigned
-                ]
-            ),
-        )
+        for attempt in pool.assigned:
+            attempt.report(**{field: pool.clock.wall_ms()})
         pool.pass_time(30)
         assert not pool.holding()
 

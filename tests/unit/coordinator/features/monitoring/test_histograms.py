@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from immutables import Map
 
-from coordinator.api.v1.metrics_pb2 import GetLatencyRequest, HistogramReport, PartitionSamples
+from coordinator.api.v1.metrics_pb2 import DispatcherSamples, GetLatencyRequest, HistogramReport
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model import Shard
 from coordinator.common.model.clock import ManualClock
@@ -47,7 +47,7 @@ class Worker:
         self._source["gpt_response_time", pool, task_class, bucket_of(duration_ms)] += count
 
     def report(self, leader: Collector, sequence: int = 2) -> None:
-        self.reporter.on_heartbeat(heartbeat := Heartbeat(sequence=sequence, partition_samples=[PartitionSamples()]))
+        self.reporter.on_heartbeat(heartbeat := Heartbeat(sequence=sequence, dispatcher=DispatcherSamples()))
         leader.add("w1", heartbeat.histograms, self._clock.monotonic())
         self.reporter.on_lease_grant()
 
@@ -210,8 +210,7 @@ def test_an_outage_counts_from_its_start(files: list[History], fault: str) -> No
     for now_s in range(200):
         now_ms, stuck_ms = START_MS + 1000 * now_s, 1000 * (now_s - 50) * (50 < now_s < 150)
         current = fault if stuck_ms else "none"
-        report = PartitionSamples(partition="a.0")
-        heartbeat = Heartbeat(partition_samples=[report] * (current != "dispatcher"))
+        heartbeat = Heartbeat(dispatcher=DispatcherSamples(shards=int(current != "dispatcher")))
         detector.on_heartbeat("w2" if current == "primary" else "w1", heartbeat, now_s)
         values = {"slots": int(current != "instances"), "oldest_wait_time": stuck_ms}
         values["throttled_time"] = stuck_ms * (current == "provider")

@@ -1,60 +1,69 @@
-"""The leader's current values, from heartbeats and a real dispatch machine in virtual time."""
+"""The leader's current values, from heartbeats and a real dispatcher in virtual time."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Any
 
 import pytest
+from immutables import Map
 
-from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
-from coordinator.api.v1.metrics_pb2 import PartitionSamples
+from coordinator.api.v1.metrics_pb2 import DispatcherSamples, PoolSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
-from coordinator.common.model import NodeState
+from coordinator.common.model import Node, NodeState, Shard
+from coordinator.core.machine.state import State
 from coordinator.features.monitoring.expression import parse
 from coordinator.features.monitoring.registry import CLUSTER, Subject
 from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
-from tests.support.drivers.dispatch_machine import MachineDriver
-from tests.support.drivers.dispatcher import PARTITION, POOL
+from tests.support.drivers.owner import POOL, Fleet
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
-from worker_agent.tasks.dispatcher.load import LoadMeter
 
-T = TypeVar("T")
 A, B, WORK = Subject("pool", "a"), Subject("pool", "b"), Subject("pool", POOL)
 
 
+def with_shards(state: State, *primaries: str) -> State:
+    """Add shards, and their primaries as active workers."""
+    shards = {number: Shard(number, number, number + 1, primary=name) for number, name in enumerate(primaries)}
+    nodes = state.nodes.update({name: Node(name, state=NodeState.ACTIVE) for name in primaries})
+    return replace(state, shards=Map(shards), nodes=nodes)
+
+
 class Leader(VirtualMaster):
-    state = fleet_state({"w1": ["a", "b"], "w2": ["a"]})
+    state = with_shards(fleet_state({"w1": ["a", "b"], "w2": ["a"]}), "s0", "s1")
 
     def report(self, node_id: str, health: str = "healthy", **values: float) -> None:
         samples = [Sample(values).to_proto(Subject("node"))] if values else []
         self.monitor.on_heartbeat(node_id, Heartbeat(metrics=NodeMetrics(health=health), samples=samples))
 
-    def dispatch(self, partition: str, attempts: int = 1, **values: float) -> None:
-        sample = Sample(values, {"error_rate": attempts}).to_proto(Subject("pool", partition[0]))
-        report = PartitionSamples(partition=partition, samples=[sample], user_hashes=[int(partition[-1])])
-        self.monitor.on_heartbeat("host", Heartbeat(partition_samples=[report]))
+    def dispatch(self, node_id: str, attempts: int = 1, shards: int = 1, **values: float) -> None:
+        """Report values for pool a. Pool b has one waiting task."""
+        report = DispatcherSamples(shards=shards)
+        for subject, each in ((A, values), (B, {"queue_depth": 1, "busy_slots": 0, "slots": 0})):
+            sample = Sample(dict(each), {"error_rate": attempts}).to_proto(subject)
+            report.pools.append(PoolSamples(pool=subject.name, samples=[sample], user_hashes=[int(node_id[-1])]))
+        self.monitor.on_heartbeat(node_id, Heartbeat(dispatcher=report))
 
     def check(self, subject: Subject, **expected: float | None) -> None:
         self.monitor.refresh(self.state)
         assert {name: self.monitor.values(subject).get(name) for name in expected} == pytest.approx(expected)
 
 
-class MeteredDriver(MachineDriver):
-    def __init__(self, leader: Leader, **pool: float) -> None:
-        self.leader, self.meter = leader, LoadMeter(leader.clock.monotonic())
-        leader.state = fleet_state({"w1": [POOL]})
+class MeteredDriver(Fleet):
+    def __init__(self, leader: Leader, **pool: Any) -> None:
+        self.leader = leader
+        leader.state = with_shards(fleet_state({"w1": [POOL]}), "s0")
         super().__init__(**pool)
+        self.settle()
 
-    def turn(self, apply: Callable[[], T], *task_ids: str) -> T:
-        result = super().turn(apply, *task_ids)
-        self.meter.observe(self.last, self.clock.monotonic())
-        report = self.meter.report(PARTITION, self.machine, self.clock.monotonic(), self.clock.wall_ms())
-        self.leader.monitor.on_heartbeat("host", Heartbeat(partition_samples=[report]))
-        return result
+    def settle(self) -> None:
+        super().settle()
+        report = self.worker.node.dispatcher.pool(POOL).meter.samples(self.clock.monotonic(), self.clock.wall_ms())
+        self.leader.monitor.on_heartbeat("s0", Heartbeat(dispatcher=DispatcherSamples(shards=1, pools=[report])))
+
+    def start(self) -> None:
+        self.assigned[0].report(started_unix_ms=self.clock.wall_ms())
 
 
 @pytest.fixture
@@ -90,17 +99,28 @@ def test_a_stateless_worker_may_be_silent_for_three_of_its_longer_heartbeats(lea
         leader.check(A, cpu_percent=expected)
 
 
-def test_sums_need_every_partition_and_means_are_weighted(leader: Leader) -> None:
-    leader.dispatch("a.0", 1, queue_depth=5, busy_slots=10, slots=10, error_rate=100)
-    leader.check(A, demand=None)
-    leader.dispatch("a.1", 99, queue_depth=0, busy_slots=4, slots=10, error_rate=0)
-    leader.check(A, demand=19, utilization=70, error_rate=1)
-    leader.check(CLUSTER, demand=None)
-    for partition in ("b.0", "b.1"):
-        leader.dispatch(partition, queue_depth=1, busy_slots=0, slots=0)
+def test_sums_need_every_dispatcher_and_means_are_weighted(leader: Leader) -> None:
+    """All of them see the same slots. One that has not taken over its shard yet counts as silent."""
+    leader.dispatch("s0", 1, queue_depth=5, busy_slots=10, slots=20, error_rate=100)
+    leader.check(A, demand=None, dispatchers_silent=1)
+    leader.dispatch("s1", shards=0, queue_depth=0, busy_slots=0, slots=20)
+    leader.check(A, demand=None, dispatchers_silent=1)
+    leader.dispatch("s1", 99, queue_depth=0, busy_slots=4, slots=20, error_rate=0)
+    leader.check(A, demand=19, utilization=70, error_rate=1, dispatchers_silent=0)
     leader.check(CLUSTER, demand=21, active_users=2)
     leader.clock.advance(4)
-    leader.check(A, demand=None)
+    leader.check(A, demand=None, dispatchers_silent=2)
+
+
+def test_an_unserved_shard_hides_the_dead_letters_but_not_the_others_demand(leader: Leader) -> None:
+    """The pool must still scale for the tasks that can run, and an unknown count must not look like zero."""
+    for name in ("s0", "s1"):
+        leader.dispatch(name, queue_depth=5, busy_slots=0, dead_letters=100)
+    leader.check(A, demand=10, dead_letters=200)
+    down = replace(leader.state.nodes["s1"], state=NodeState.DOWN)
+    leader.state = replace(leader.state, nodes=leader.state.nodes.set("s1", down))
+    leader.check(A, demand=5, dead_letters=None, dispatchers_silent=0)
+    leader.check(CLUSTER, shards_unavailable=1, dead_letters=None)
 
 
 def test_instances_are_not_unhealthy_while_they_find_a_new_leader(leader: Leader) -> None:
@@ -146,15 +166,16 @@ def test_a_dispatcher_reports_per_pool_class_and_stage(leader: Leader) -> None:
     driver.submit("work", "P4", user="bob")
     driver.wait(2)
     leader.check(WORK, demand=2, slots=0, request_rate=1, oldest_wait_time=2_000, active_users=2)
-    driver.attach()
+    driver.attach(names=("work",))
     driver.start()
     driver.wait(3)
     driver.finish()
     driver.start()
     driver.wait(1)
     driver.finish("FAILED")
-    leader.check(WORK, demand=0, tasks_delayed=1, error_rate=50, service_time=2_000, tasks_completed=10)
-    leader.check(Subject("stage", "line/0"), wait_time=2_000, service_time=3_000, response_time=5_000, tasks_blocked=1)
+    leader.check(WORK, demand=1, tasks_delayed=1, error_rate=50, service_time=2_000, tasks_completed=10)
+    leader.check(Subject("stage", "line/0"), wait_time=2_000, service_time=3_000, response_time=5_000)
+    leader.check(Subject("stage", "line/1"), queue_depth=1)
     leader.check(Subject("class", "P1"), sla_percent=0)
     leader.check(Subject("class", "P4"), sla_percent=100)
 
@@ -180,7 +201,8 @@ def test_work_that_more_instances_cannot_speed_up_is_not_demand(leader: Leader) 
 def test_the_backlog_of_a_pool_that_a_provider_throttles_is_not_demand(leader: Leader) -> None:
     driver = MeteredDriver(leader)
     driver.attach()
-    driver.send("w1", ExecutorFrame(pool_pause_s=5))
+    driver.instances["w1"].holder.pause(POOL, 5)
+    driver.settle()
     driver.submit()
     driver.submit()
     leader.check(WORK, demand=0, tasks_delayed=2)

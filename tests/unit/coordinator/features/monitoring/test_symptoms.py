@@ -1,4 +1,4 @@
-"""From a real dispatch machine, or a master's silence, to the problems of the status, in virtual time."""
+"""From a real dispatcher, or a master's silence, to the problems of the status, in virtual time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from immutables import Map
 
 from coordinator.api.v1.alert_types_pb2 import Alert
-from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL, ExecutorFrame
+from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.common.model import WallMs
 from coordinator.features.monitoring import capacity
@@ -17,9 +17,8 @@ from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
 from coordinator.features.monitoring.masters import MasterReports
-from tests.support.drivers.dispatcher import POOL
+from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
-from worker_agent.tasks.dispatcher.load import LoadMeter
 
 REFUSED = "Throttled: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
 
@@ -30,11 +29,11 @@ class Pool(MeteredDriver):
 
     def pass_time(self, seconds: int) -> None:
         for _ in range(seconds):
-            self.clock.advance(1)
-            self.send("w1", ExecutorFrame())
+            self.wait(1)
 
     def refuse(self, delay_s: float, tokens: int = 0) -> None:
-        self.finish("RELEASED", throttle=THROTTLE_SCOPE_POOL, retry_after_s=delay_s, error=REFUSED, tokens=tokens)
+        usage = {"usage": {"tokens": tokens}}
+        self.finish("RELEASED", throttle=THROTTLE_SCOPE_POOL, retry_after_s=delay_s, error=REFUSED, write=usage)
 
     def problems(self) -> list[str]:
         self.leader.report("w1")
@@ -59,8 +58,7 @@ def test_a_long_retry_after_is_an_outage_also_for_the_next_dispatcher(pool: Pool
         (problem,) = pool.problems()
         assert "the model endpoint at llm.example returned HTTP 429 (alert" in problem
         pool.leader.check(WORK, tasks_throttled=1, throttled_time=100_000, queue_depth=0)
-        pool.meter = LoadMeter(pool.clock.monotonic())
-        pool.restart()
+        pool.failover()
 
 
 def test_the_pool_reports_the_sla_of_its_tasks(pool: Pool) -> None:
@@ -115,7 +113,7 @@ def test_an_idle_pool_differs_from_a_silent_one(pool: Pool) -> None:
     leader.check(WORK)
     assert observe(leader.monitor, leader.state, rule)[subject].holds is None
     leader.clock.advance(60)
-    leader.check(WORK, partitions_silent=1)
+    leader.check(WORK, dispatchers_silent=1)
     assert not observe(leader.monitor, leader.state, rule)
 
 

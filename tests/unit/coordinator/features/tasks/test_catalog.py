@@ -25,9 +25,9 @@ ADDED = {"name": "added", "pool": "gpt"}
 VOICE = {"name": "voice", "stages": [{"task": "chat"}]}
 
 
-def registration(partitions: int = 2, **definitions: Any) -> RegisterApp:
+def registration(**definitions: Any) -> RegisterApp:
     instance = AppInstance(id="w1", incarnation="1", app="agent:app", slots={"gpt": 10})
-    return RegisterApp(app=RegisterAppRequest(instance=instance, **definitions), partitions={"gpt": partitions})
+    return RegisterApp(app=RegisterAppRequest(instance=instance, **definitions))
 
 
 @pytest.fixture
@@ -45,10 +45,10 @@ def test_the_catalog_survives_a_snapshot(driver: MachineDriver) -> None:
 
 
 def test_a_repeated_registration_changes_nothing(driver: MachineDriver) -> None:
-    """Not even a new partition count applies, because existing task ids depend on the old one."""
-    transition = driver.accept(register_app=registration(partitions=5, tasks=[CHAT]))
+    """Every start of an instance registers."""
+    transition = driver.accept(register_app=registration(tasks=[CHAT]))
     assert (transition.changes, transition.records) == ((), ())
-    assert dict(build_catalog(driver.state).partitions) == {"gpt": 2}
+    assert build_catalog(driver.state).pools == ["gpt"]
 
 
 def test_the_latest_definition_wins(driver: MachineDriver) -> None:
@@ -57,21 +57,6 @@ def test_the_latest_definition_wins(driver: MachineDriver) -> None:
     catalog = build_catalog(driver.state)
     assert {name: task.pool for name, task in catalog.tasks.items()} == {"chat": "new", "voice": "gpt"}
     assert not catalog.pipelines
-
-
-def test_former_pools_are_remembered(driver: MachineDriver) -> None:
-    """A pipeline moves with its first stage, and deleting a name first does not hide its move."""
-
-    def former() -> dict[str, list[str]]:
-        return {name: list(each.pools) for name, each in build_catalog(driver.state).former_pools.items()}
-
-    driver.accept(set_cluster_version={"version": 2})
-    assert not former()
-    driver.accept(register_app=registration(tasks=[CHAT | {"pool": "new"}]))
-    assert former() == {"chat": ["gpt"], "voice": ["gpt"]}
-    driver.accept(delete_definitions={"names": ["chat", "voice"]})
-    driver.accept(register_app=registration(tasks=[CHAT]))
-    assert former() == {"chat": ["new"], "voice": ["gpt", "new"]}
 
 
 def test_an_instance_follows_its_worker_and_definitions_outlive_it(driver: MachineDriver) -> None:

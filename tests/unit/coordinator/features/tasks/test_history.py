@@ -23,7 +23,6 @@ from coordinator.features.tasks import router as router_module
 from coordinator.features.tasks.cli.tasks import tasks
 from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle
 from coordinator.features.tasks.history import OutputDecoder
-from coordinator.features.tasks.model import STATES
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.rendering import output_event
 from worker_agent.tasks.gateway.openapi import openapi_document
@@ -53,13 +52,15 @@ class FakeRouter(TaskRouter):
     def forward(self) -> None:
         self.records["a"].MergeFrom(Task(state=task_pb2.TASK_STATE_FORWARDED, next_task_id="b"))
         position = task_pb2.PipelinePosition(stage=1)
-        self.records["b"] = Task(id="b", state=task_pb2.TASK_STATE_SEALING, parent_id="a", pipeline=position)
+        self.records["b"] = Task(id="b", state=task_pb2.TASK_STATE_RUNNING, parent_id="a", pipeline=position)
 
     async def _get_stage(self, task_id: str) -> Task:
         return copy(self.records[task_id])
 
-    async def cancel(self, task_id: str) -> Task:
+    async def get(self, task_id: str) -> Task:
         return self.records[task_id]
+
+    cancel = get
 
     async def read_journal(self, task_id: str, log: str, after: int = 0) -> task_pb2.ReadJournalResponse:
         self.reads += 1
@@ -99,7 +100,7 @@ async def test_steps_cover_all_pages_and_stages_without_reads(router: FakeRouter
 
 
 async def test_following_a_log_misses_nothing(router: FakeRouter) -> None:
-    """Each stage writes a line and ends just after an empty read, and the dispatcher moves."""
+    """Each stage writes a line and ends just after an empty read, and the owner changes."""
 
     def end_first() -> None:
         router.add("a", "line", "one\n")
@@ -127,7 +128,7 @@ def test_only_yielded_values_are_retracted() -> None:
 
 
 def test_retractions_name_what_to_discard() -> None:
-    output = TaskOutput(stage=1, index=5, retracted=[3, 4])
+    output = TaskOutput(stage=1, index=5, retracted=[3, 4], attempt=1)
     assert encode_output(output) == b'event: retract\nid: 1.5\ndata: {"ids": ["1.3", "1.4"]}\n\n'
     assert output_event(output) == 'data: {"stage": 1, "index": 5, "retracted": [3, 4]}\n\n'
 
@@ -163,10 +164,8 @@ def test_show_works_without_the_journal(router: FakeRouter, cli: Cli) -> None:
     assert "running" in text
 
 
-@pytest.mark.parametrize(("state", "text"), [("cancelled", "is being cancelled"), ("failed", "ending as failed")])
-def test_cancel_reports_a_sealing_task(router: FakeRouter, cli: Cli, state: str, text: str) -> None:
-    router.records["a"].MergeFrom(Task(state=STATES["sealing"], closing_state=STATES[state]))
-    assert text in cli("cancel a")
+def test_cancel_says_that_a_running_task_has_not_stopped_yet(cli: Cli) -> None:
+    assert "asked to stop" in cli("cancel a")
 
 
 async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,9 +60,7 @@ def test_parked_tasks_can_end_and_survive_a_failover(fleet: Fleet) -> None:
 
 @pytest.mark.parametrize("scope", ["USER", "POOL"])
 @pytest.mark.parametrize("deadline_s", [0, 595])
-def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(
-    fleet: Fleet, scope: str, deadline_s: float
-) -> None:
+def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(fleet: Fleet, scope: str, deadline_s: float) -> None:
     """A task is throttled for twice its time to live."""
     fleet.attach()
     task = fleet.submit("work", "P1", user="ann", deadline_s=deadline_s)

@@ -1,4 +1,4 @@
-"""An attempt tells its dispatcher that the handler is making progress."""
+"""An attempt tells its owner that the handler is making progress."""
 
 from unittest.mock import MagicMock
 
@@ -10,14 +10,14 @@ from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.sdk.runtime import ForgetReads
 from worker_agent.tasks.executor.attempt import PROGRESS_REPORT_S, Attempt
+from worker_agent.tasks.executor.holder import Held
 
 
 @pytest.mark.parametrize("logs", [False, True])
 async def test_requests_and_log_lines_are_progress(logs: bool) -> None:
     """A short task sends no report, and a busy one few."""
-    clock, stream, services = ManualClock(), MagicMock(), MagicMock(settings=TaskSettings())
-    services.journals.clock = clock
-    attempt = Attempt(TaskAssignment(task_id="a.0.1", attempt=1, priority=DEFAULT_PRIORITY), stream, services)
+    services = MagicMock(settings=TaskSettings(), clock=(clock := ManualClock()))
+    attempt = Attempt(Held(1, TaskAssignment(task_id="a", attempt=1, priority=DEFAULT_PRIORITY), 0, 0), services)
     attempt.task.cancel()
     for seconds, reports in ((1, 0), (PROGRESS_REPORT_S, 1), (0, 1), (PROGRESS_REPORT_S, 2)):
         clock.advance(seconds)
@@ -25,5 +25,5 @@ async def test_requests_and_log_lines_are_progress(logs: bool) -> None:
             attempt.write_log(clock.wall_ms(), "working")
         else:
             await attempt.serve(ForgetReads())
-        assert stream.send.call_count == reports
-    assert stream.send.call_args.args[1].progressed_unix_ms == clock.wall_ms()
+        assert services.holder.report.call_count == reports
+    assert services.holder.report.call_args.args[1].progressed_unix_ms == clock.wall_ms()

@@ -14,8 +14,9 @@ async def test_configured_weight_applies_until_the_masters_know_the_worker() -> 
     executor = Executor(
         ClusterConfig(), WorkerSettings(id="w1", weight=4), mock.Mock(), ManualClock(), NodeMetrics, None
     )
-    with mock.patch.object(executor._supervisor, "is_ready"):
-        executor._adopt(AppInstance(weight=1, is_alive=False))
-        assert executor._status("gpt", 1).weight == 4
-        executor._adopt(AppInstance(weight=2, is_alive=True))
-        assert executor._status("gpt", 1).weight == 2
+    executor._offered, executor._streams = {"gpt": []}, mock.Mock()
+    with mock.patch.object(executor._holder, "offer") as offer:
+        for instance, weight in ((AppInstance(weight=1, is_alive=False), 4), (AppInstance(weight=2, is_alive=True), 2)):
+            executor._adopt(instance)
+            executor._send_status()
+            assert offer.call_args.args[0].status.weight == weight

@@ -148,3 +148,15 @@ def test_journals_do_not_count_against_a_users_state(fleet: Fleet) -> None:
     size = writes.describe(DescribeUserRequest(user="ann"), fleet.worker.rows)
     assert (size.keys, size.bytes) == (2, 4)
     assert commit(z=b"1") == commit(x=bytes(2000)) == "failed"
+
+
+def test_a_task_of_a_full_user_stops_before_its_next_step(fleet: Fleet) -> None:
+    """The step would be paid for, and its commit refused like the last one."""
+    fleet.attach()
+    for key, size_bytes in (("a", 1990), ("b", 100)):
+        fleet.submit(user="ann")
+        fleet.finish(write={"changes": {"mutations": [Mutation(key=key, put=bytes(size_bytes))]}})
+    fleet.submit(user="ann")
+    assert fleet.assigned[0].assignment.may_be_full
+    with pytest.raises(errors.Refused, match="is full"):
+        fleet.assigned[0].ask(checks_room=True)

@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model import INTERRUPTIONS_MAX, ON_BUSY
-from tests.support.drivers.owner import Fleet
+from tests.support.drivers.owner import DAY_S, Fleet
 
 
 class Line(Fleet):
@@ -107,6 +107,17 @@ def test_a_committed_message_shares_its_takers_failure() -> None:
     line.finish("REJECTED", error="boom")
     assert line.states(message, following) == "failed running"
     assert line.task(message).error == f"task {line.taker}, which took it, failed: boom"
+
+
+def test_a_taker_is_kept_for_as_long_as_a_message_shows_its_result() -> None:
+    """Both are deleted in the end."""
+    line = Line()
+    message = line.chat()
+    line.finish(result="7", write={"changes": {"taken": line.take()}})
+    line.sweep(DAY_S)
+    assert line.states(line.taker, message) == "succeeded gone"
+    line.sweep(1)
+    assert not line.worker.rows.users("", 1)
 
 
 def test_a_commit_cannot_take_what_was_not_reserved() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import state_pb2
+from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import InvalidRequest
@@ -17,7 +18,9 @@ from worker_agent.state import bulk, writes
 from worker_agent.tasks.owner import queries
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.retention import YOUNG_LEASES
+from worker_agent.tasks.owner.retention import YOUNG_LEASES, released_holders
+
+GONE = f"{0:016x}-{0:024x}"
 
 
 def listed(fleet: Fleet, **filters: Any) -> list[str]:
@@ -75,6 +78,20 @@ def test_the_budget_takes_the_oldest_results_of_the_heaviest_user() -> None:
     assert listed(fleet) == ids[::-1]
     fleet.sweep(YOUNG_LEASES * fleet.settings.lease_s)
     assert listed(fleet) == [*ids[:2], *ids[-7:]][::-1]
+
+
+@pytest.mark.parametrize(("outcome", "released"), [("SUCCEEDED", [0, 2]), ("REJECTED", [2]), ("RELEASED", [2])])
+async def test_a_task_holds_its_blobs_for_as_long_as_it_needs_them(
+    fleet: Fleet, outcome: str, released: list[int]
+) -> None:
+    """Temporary ones go once it cannot run again, and the others with the task."""
+    fleet.attach()
+    task = fleet.submit()
+    fleet.finish(outcome)
+    holders = [BlobHolder(task_id=task, is_temporary=True), BlobHolder(task_id=task), BlobHolder(task_id=GONE)]
+    assert await released_holders(fleet.statuses, holders) == released
+    fleet.worker.is_stalled = True
+    assert await released_holders(fleet.statuses, holders) == []
 
 
 def test_dead_letters_are_counted_listed_and_replayed(fleet: Fleet) -> None:

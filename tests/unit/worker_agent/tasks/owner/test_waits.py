@@ -38,7 +38,9 @@ def test_a_takeover_reads_no_row_of_a_suspended_task(fleet: Fleet) -> None:
     fleet.worker.rows = rows = mock.Mock(wraps=(stored := fleet.worker.rows))
     fleet.failover()
     fleet.wait(60)
-    read = [item for name, args, _ in rows.mock_calls if name in ("get", "scan") for item in getattr(stored, name)(*args)]
+    read = [
+        item for name, args, _ in rows.mock_calls if name in ("get", "scan") for item in getattr(stored, name)(*args)
+    ]
     assert [item.key.rpartition("/")[2] for item in read] == ["totals"]
     assert (fleet.worker.owner.entries, fleet.metrics()["tasks_delayed"]) == ({}, 20)
     fleet.signal(tasks[7], "go")

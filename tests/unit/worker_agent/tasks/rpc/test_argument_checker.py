@@ -1,4 +1,4 @@
-"""Which submissions a dispatcher refuses or defers, and how a router continues with the deferred ones."""
+"""Which submissions an owner refuses or defers, and how a router continues with the deferred ones."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Sequence
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -81,9 +81,9 @@ async def test_other_users_pass_a_deferred_submission() -> None:
 
     link = SimpleNamespace(address="w1", tasks=SimpleNamespace(SubmitTasks=submit_tasks))
     calls: Any = SimpleNamespace(call_primary=lambda _, attempt, timeout_s: attempt(link, timeout_s))
+    calls.map = SimpleNamespace(table=lambda _: asyncio.sleep(0, ()))
     masters: Any = SimpleNamespace(timeout_s=10, digests=None)
     router = TaskRouter(masters, calls)
-    router.catalog = cast(Any, SimpleNamespace(get=lambda _: asyncio.sleep(0, CATALOG), instance_id=""))
 
     def submit(key: str, arguments: str = "") -> asyncio.Task[SubmitOutcome]:
         submission = TaskSubmission(name="job", user=key[:3], arguments=arguments, idempotency_key=key)

@@ -23,6 +23,12 @@ def test_a_task_id_depends_on_the_secret_and_the_parent() -> None:
     assert len({new_task_id(each, secret) for each, secret in cases}) == 4
 
 
+def test_a_key_gives_a_new_id_after_each_erasure() -> None:
+    """An old id must not lead to the new task."""
+    keyed = TaskSubmission(name="work", user="ann", idempotency_key="k")
+    assert len({new_task_id(keyed, b"a", generation) for generation in range(3)}) == 3
+
+
 def test_a_wait_reason_does_not_count_other_users_tasks(fleet: Fleet) -> None:
     """The redaction matches the dispatcher's real wording."""
     caller = Caller("token", "web", Scope("ann"))

@@ -9,8 +9,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
 from coordinator.features.tasks.balancing.algorithms import Candidate, Request, dynamic_weighted
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
-from tests.support.drivers.dispatcher import POOL, LocalPool, hello, submission
+from tests.support.drivers.owner import Fleet
 
 
 @pytest.mark.parametrize(
@@ -22,14 +21,11 @@ from tests.support.drivers.dispatcher import POOL, LocalPool, hello, submission
         ("dynamic_weighted", {"thinking_ms": 500_000}),
     ],
 )
-async def test_reported_load_diverts_tasks(balancer: Any, load: dict[str, Any]) -> None:
-    async with LocalPool(TaskSettings(pools=(PoolSettings(POOL, balancer),))) as pool:
-        dispatcher = await pool.dispatcher()
-        dispatcher.attach(hello("loaded", 100, **load))
-        dispatcher.attach(hello("idle", 100))
-        ids = [(await pool.submit(submission())).id for _ in range(50)]
-        instances = [(await pool.get(task_id)).attempts[0].instance_id for task_id in ids]
-        assert instances.count("loaded") < 13
+def test_reported_load_diverts_tasks(balancer: str, load: dict[str, Any]) -> None:
+    fleet = Fleet(balancer=balancer)
+    fleet.attach("loaded", 100, **load)
+    fleet.attach("idle", 100)
+    assert [fleet.holder(fleet.submit()) for _ in range(50)].count("loaded") < 13
 
 
 @pytest.mark.parametrize(
