@@ -52,7 +52,7 @@ def recover(
     """Restart a shard whose in-sync replicas are lost, or switch to a set-aside copy.
 
     `clusterctl shards show` lists the surviving copies. Any copy that has newer writes than the one you choose is set
-    aside, not deleted.
+    aside, not deleted. Tasks go back in time with their users' state: later ones are lost, and steps may run again.
 
     \b
     Examples:
@@ -96,7 +96,9 @@ def _recover_from_backup(
         f"{'would recover' if dry_run else 'recovered'} shard {shard} on {response.node_id} from backup {backup.id} "
         f"of cluster {header.cluster_name}, taken {local_time(header.taken_unix_ms)}; later writes are lost"
     )
-    session.show(to_plain(response) | {"backup_id": backup.id}, lambda: paragraph(text))
+    text = "; ".join(filter(None, [text, backup.skipped_note]))
+    plain = to_plain(response) | {"backup_id": backup.id, "skipped_tasks": backup.skipped_tasks}
+    session.show(plain, lambda: paragraph(text))
 
 
 def _describe_recovery(shard: int, response: records.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:

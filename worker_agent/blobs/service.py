@@ -98,11 +98,10 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def OpenBlob(self, request: blob_pb2.OpenBlobRequest, context: Context) -> blob_pb2.OpenBlobResponse:
         caller = await self._authorize(request, context, is_write=True)
         holder, owner = request.holder if request.HasField("holder") else None, _owner(request)
-        if holder is not None:
-            if holder.key or not holder.task_id or (caller.kind != "shard worker" and holder.task_id != caller.task_id):
-                raise Forbidden("only a task may hold a blob, and only for itself; leave `holder` unset")
-            if holder.task_user:
-                check_user(holder.task_user)
+        if holder is not None and (
+            holder.key or not holder.task_id or (caller.kind != "shard worker" and holder.task_id != caller.task_id)
+        ):
+            raise Forbidden("only a task may hold a blob, and only for itself; leave `holder` unset")
         size_bytes = request.size_bytes if request.HasField("size_bytes") else None
         # Only this call needs the generation. The others change a blob that it has created.
         if (generation := caller.generation_of(request.user)) is None and request.HasField("generation"):

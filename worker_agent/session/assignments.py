@@ -17,15 +17,17 @@ import struct
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import PurePath
 
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model.codec import fork_from_proto, recovery_from_proto
-from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from worker_agent.replication.interface import ReplicaRole, ShardView
 
-MAGIC = b"WASSIGN1"
+MAGIC = b"WASSIGN2"
+"""Its digit is the format of the whole data directory."""
 _HEADER = struct.Struct(">8sIII")
 """Magic, cluster id length, assignment length, CRC-32 of both values."""
 _ROLES = {role.value: role for role in ReplicaRole}
@@ -214,7 +216,9 @@ def encode(stored: Stored) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Stored:
-    """Parse the assignment file. Raises CorruptData, with `name` as the file name, if it is corrupt."""
+    """Parse the assignment file. Raises CorruptData or UpgradeRequired, with `name` as the file's path."""
+    if content.startswith(b"WASSIGN1"):
+        raise UpgradeRequired.of_directory(PurePath(name).parent)
     advice = f"{name} is corrupt; move the file away to start the worker without its stored assignment"
     if len(content) < _HEADER.size:
         raise CorruptData(f"{advice} ({len(content)} bytes, shorter than the header)")

@@ -76,7 +76,7 @@ from worker_agent.session.interface import (
 from worker_agent.session.stats import StatsFilter
 from worker_agent.session.transit import DelayEstimator
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 TIMEOUT_FACTOR_MAX = 8
 NO_LEASE = Monotonic(float("-inf"))
 

@@ -492,15 +492,12 @@ class BlobHolder(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
-    TASK_USER_FIELD_NUMBER: _builtins.int
     IS_TEMPORARY_FIELD_NUMBER: _builtins.int
     OPENED_UNIX_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """A key of the blob's user, for as long as its value is the blob's reference. Empty for a task."""
     task_id: _builtins.str
     """A task, for as long as it is kept."""
-    task_user: _builtins.str
-    """The task's user, which may differ from the blob's."""
     is_temporary: _builtins.bool
     """The task needs the blob only while it can still run."""
     opened_unix_ms: _builtins.int
@@ -510,13 +507,12 @@ class BlobHolder(_message.Message):
         *,
         key: _builtins.str = ...,
         task_id: _builtins.str = ...,
-        task_user: _builtins.str = ...,
         is_temporary: _builtins.bool = ...,
         opened_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_temporary", b"is_temporary", "key", b"key", "opened_unix_ms", b"opened_unix_ms", "task_id", b"task_id", "task_user", b"task_user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_temporary", b"is_temporary", "key", b"key", "opened_unix_ms", b"opened_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

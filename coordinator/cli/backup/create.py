@@ -24,6 +24,7 @@ from coordinator.common.model.errors import (
     OutcomeUnknown,
     RefusalReason,
     Refused,
+    UpgradeRequired,
 )
 from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
 from coordinator.core.machine.backup import decode_backup, encode_backup
@@ -100,6 +101,8 @@ def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipien
             _copy_stopped(directory, copy := Path(scratch) / directory.name)
             try:
                 found = recover_state(copy)
+            except UpgradeRequired:
+                raise UpgradeRequired(f"{directory} was written by another version; use its clusterctl") from None
             except CorruptData as error:
                 problem = str(error).removesuffix(f"; {ADVICE}").replace(str(copy), str(directory))
                 raise CorruptData(f"{problem}; use another master's disk or an earlier backup") from None

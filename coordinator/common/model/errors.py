@@ -334,7 +334,17 @@ class ErasureIncomplete(CoordinatorError):
 
 
 class UpgradeRequired(CoordinatorError):
-    """The log or a snapshot was written by a newer release that this software cannot follow."""
+    """Data was written by another release, which this software cannot follow."""
+
+    @classmethod
+    def of_directory(cls, directory: object) -> UpgradeRequired:
+        """Return the error for a data directory of format 1."""
+        return cls(
+            f"{directory} was written by an earlier version, which stored tasks in a form that this one cannot read. "
+            "Your data is intact. Run the cluster with that version, let its tasks finish, and take a backup with "
+            "`clusterctl backup create FILE`. Then move all data directories away, and run this version's "
+            "`clusterctl restore FILE --all --user-state`"
+        )
 
 
 class CorruptData(CoordinatorError):

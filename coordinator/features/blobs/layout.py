@@ -35,8 +35,7 @@ def owner_of(user: str, blob_id: str) -> str:
 
 def holder_row(blob_id: str, holder: BlobHolder, now_ms: int = 0) -> tuple[str, bytes]:
     """Return the key and value of a holder's row."""
-    row = BlobHolder(key=holder.key, task_id=holder.task_id, task_user=holder.task_user)
-    row.is_temporary = holder.is_temporary
+    row = BlobHolder(key=holder.key, task_id=holder.task_id, is_temporary=holder.is_temporary)
     key = f"{HOLDER}{blob_id}/{hashlib.blake2b(row.SerializeToString(), digest_size=16).hexdigest()}"
     row.opened_unix_ms = now_ms
     return key, row.SerializeToString()

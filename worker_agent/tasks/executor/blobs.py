@@ -68,7 +68,7 @@ class AttemptBlobs:
         return stored
 
     def _holder(self, is_temporary: bool) -> BlobHolder:
-        return BlobHolder(task_id=self._task_id, task_user=self._user, is_temporary=is_temporary)
+        return BlobHolder(task_id=self._task_id, is_temporary=is_temporary)
 
 
 async def _retry(call: Callable[[], Awaitable[T]]) -> T:

@@ -11,11 +11,13 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from coordinator.common.runtime.files import write_durably
 from coordinator.core.raft.storage.files import ADVICE, has_snapshot
 
 VOTE_NAME = "vote.json"
+FORMAT = 2
+"""Of the whole data directory. Format 1 did not state it."""
 
 
 def owner_of(directory: Path) -> str:
@@ -52,6 +54,8 @@ class VoteFile:
             raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
         if checksum != self._checksum(body):
             raise CorruptData(f"{path}, offset 0: checksum mismatch; {ADVICE}")
+        if "format" not in body:
+            raise UpgradeRequired.of_directory(path.parent)
         if stored_owner != owner:
             raise CorruptData(
                 f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own"
@@ -60,6 +64,7 @@ class VoteFile:
     def store(self, term: int, voted_for: str | None, log_end: int) -> None:
         """Durably replace the file's contents."""
         body: dict[str, Any] = {"owner": self._owner, "term": term, "voted_for": voted_for, "log_end": log_end}
+        body["format"] = FORMAT
         body["crc32"] = self._checksum(body)
         write_durably(self._path, json.dumps(body).encode())
         self.term = term

@@ -51,7 +51,7 @@ class LargeArguments:
                 if problem := await self._process.find_problem(schema, text, reference.size_bytes):
                     return problem
                 del parts, text
-            await store.hold(reference, BlobHolder(task_id=submission.id, task_user=submission.user))
+            await store.hold(reference, BlobHolder(task_id=submission.id))
         except Refused as error:
             raise InvalidArguments(f"cannot read the arguments of {submission.name}: {error}") from None
         return ""

@@ -224,7 +224,7 @@ async def test_session_id_must_match_the_certificate(cluster: LocalCluster, tmp_
     leader = cluster.client().status().leader_id
     address = next(one.grpc_address for one in cluster.config.masters if one.id == leader)
     said = session_pb2.Hello(
-        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=1
+        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=2
     )
     channel: Any
     async with open_channel(address, channel_options(), shown) as channel:
