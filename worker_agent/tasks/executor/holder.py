@@ -227,6 +227,10 @@ class Holder:
                     _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_unknown=True))
             elif kind == "revocation":
                 self._revoke(held, message.revocation)
+            elif kind == "reclaim" and message.reclaim < held.writes - len(held.unacked):
+                # The owner lacks writes that cannot be sent again. Either its shard was recovered from an older copy,
+                # and it must end the attempt, or it has been replaced, and can change nothing.
+                _send(stream, AttemptMessage(attempt_id=held.id, is_unknown=True))
             elif kind == "reclaim":
                 self._on_ack(held, message.reclaim)
                 self._bind(held, stream)
