@@ -15,7 +15,7 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
-from coordinator.features.tasks.summary import PoolSummary
+from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
 
 
 def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
@@ -94,5 +94,7 @@ def status(session: Session) -> int:
             pools = client.pools.list()
         except CoordinatorError as error:
             response = replace(response, problems=[*response.problems, f"cannot read the task pools: {error}"])
+    if pools and pools[0].silent_shards:
+        response = replace(response, problems=[*response.problems, describe_incomplete(pools[0].silent_shards)])
     session.show(response, lambda: status_text(response, pools))
     return exit_status

@@ -21,7 +21,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 REFRESH_S = 2.0
 SLOW_REFRESH_S = 10.0
 """For history and other large results."""
-WAIT_S = 3.0
+WAIT_S = 4.0
 """A query that takes longer counts as failing until it returns."""
 QUERIES_MAX = 256
 

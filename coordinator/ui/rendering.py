@@ -13,6 +13,7 @@ from coordinator.common.console import formatting
 from coordinator.features.monitoring.capacity import INDICATORS
 from coordinator.features.monitoring.cli.formatting import format_share, format_value
 from coordinator.features.tasks.model import CLASSES
+from coordinator.features.tasks.summary import AtLeast, describe_incomplete
 from coordinator.ui.period import RANGES_S
 
 _WORDS_BY_TONE = {
@@ -57,6 +58,12 @@ def output_event(output: TaskOutput) -> str:
     return f"data: {json.dumps(event)}\n\n"
 
 
+def _amount(value: float) -> str:
+    if isinstance(value, AtLeast):
+        return str(value)
+    return f"{value:,.0f}" if value >= 100 else f"{round(value, 2 if value >= 0.1 else 4):g}"
+
+
 def _utc(at_ms: float, pattern: str = "%b %d %H:%M:%S") -> str:
     # Times in a journal are whatever an instance wrote.
     return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime(pattern) if 0 <= at_ms < 2e14 else formatting.NOTHING
@@ -75,7 +82,8 @@ def create_environment() -> jinja2.Environment:
     environment.filters.update(
         age=formatting.age,
         ahead=formatting.ahead,
-        amount=lambda value: f"{value:,.0f}" if value >= 100 else f"{round(value, 2 if value >= 0.1 else 4):g}",
+        amount=_amount,
+        incomplete=describe_incomplete,
         duration=formatting.duration,
         metric=format_value,
         money=formatting.money,

@@ -16,6 +16,7 @@ from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import format_names
 from coordinator.common.tls.certificates import RENEWAL_WINDOW, Role
+from coordinator.features.tasks.summary import describe_incomplete
 
 DISK_PERCENT_WARNING = 85
 DISK_PERCENT_FAILED = 95
@@ -159,10 +160,9 @@ def _versions(survey: Survey) -> Results:
 def _queues(survey: Survey) -> Results:
     if survey.error or survey.queues_error:
         yield "warning", f"queues not checked: {survey.queues_error or 'the masters are unavailable'}"
-    for queue in survey.queues:
-        if queue.problem:
-            yield "failed", f"{queue.problem}; see `clusterctl queues list`"
-    yield "ok", "all dispatchers answer" if survey.queues else "no queue is in use"
+    if survey.queues and (silent := survey.queues[0].silent_shards):
+        yield "failed", f"{describe_incomplete(silent)}; see `clusterctl status`"
+    yield "ok", "all shards report their tasks" if survey.queues else "no queue is in use"
 
 
 def _consul(survey: Survey) -> Results:

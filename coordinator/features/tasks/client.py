@@ -361,6 +361,8 @@ class AsyncTasksClient(Namespace):
     ) -> records.ListTasksResponse:
         """List the newest matching tasks, without payloads and errors. The period applies to their submission.
 
+        The tasks of the response's `silent_shards` are missing.
+
         Args:
             pool: Only this pool. By default, all.
             queue: Only this queue: "critical", "high", "normal" or "background".
@@ -464,6 +466,8 @@ class AsyncQueuesClient(Namespace):
         limit: int = model.LIST_TASKS_DEFAULT,
     ) -> records.ListTasksResponse:
         """List the newest dead letters. They have their errors, unless the caller's role may not read tasks.
+
+        Those of the response's `silent_shards` are missing.
 
         Args:
             pool: Only this pool. By default, all.

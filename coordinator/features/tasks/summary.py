@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 from itertools import groupby
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
 from coordinator.common.model.formatting import format_names
@@ -16,9 +16,21 @@ from coordinator.features.tasks.router import describe_silent
 T = TypeVar("T")
 
 
+class AtLeast(int):
+    """A count that lacks the shards that did not answer. It prints as "205+", or as "?" if it is 0. So do its sums."""
+
+    def __repr__(self) -> str:
+        return f"{int(self)}+" if self else "?"
+
+    def __add__(self, other: int) -> AtLeast:
+        return AtLeast(int(self) + int(other)) if isinstance(other, int) else NotImplemented
+
+    __radd__ = __add__
+
+
 @dataclass(frozen=True, slots=True)
 class QueueSummary:
-    """One queue of a pool. The counts are those of `ClassStats`, and may be incomplete if there is a `problem`."""
+    """One queue of a pool. The counts are those of `ClassStats`. With `silent_shards`, each is an `AtLeast`."""
 
     pool: str
     name: str
@@ -30,7 +42,8 @@ class QueueSummary:
     oldest_ready_s: float
     sla_share: float | None
     """The share of tasks that started within their SLA under the current dispatchers; None if none has started."""
-    problem: str
+    silent_shards: list[int] = field(default_factory=list)
+    """The shards that did not answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +62,7 @@ class InstanceSummary:
 
 @dataclass(frozen=True, slots=True)
 class PoolSummary:
-    """One pool."""
+    """One pool. With `silent_shards`, each count of tasks is an `AtLeast`."""
 
     name: str
     balancer: str
@@ -63,6 +76,18 @@ class PoolSummary:
     waiting: int
     dead: int
     problems: list[str]
+    silent_shards: list[int] = field(default_factory=list)
+    """The shards that did not answer."""
+
+
+def describe_incomplete(silent_shards: Sequence[int]) -> str:
+    """Return the warning for counts or lists that lack some shards, or "" if there are none."""
+    return f"tasks are missing from counts and lists: {describe_silent(silent_shards)}" if silent_shards else ""
+
+
+def summary_to_plain(summary: QueueSummary | PoolSummary) -> dict[str, Any]:
+    """Convert a summary for `-o json` and `-o yaml`. An incomplete count is null, so that no script relies on it."""
+    return asdict(summary, dict_factory=lambda pairs: {k: None if isinstance(v, AtLeast) else v for k, v in pairs})
 
 
 def summarize_queues(stats: GetPoolStatsResponse) -> list[QueueSummary]:
@@ -82,36 +107,40 @@ def summarize_pools(stats: GetPoolStatsResponse) -> list[PoolSummary]:
 def _queue(dispatchers: Sequence[PoolStats], name: str, silent_shards: Sequence[int]) -> QueueSummary:
     classes = [stats for each in dispatchers for stats in each.classes if CLASSES[stats.priority].queue == name]
     started = sum(stats.started_total for stats in classes)
+    zero = AtLeast() if silent_shards else 0
     return QueueSummary(
         pool=dispatchers[0].pool,
         name=name,
-        ready=sum(stats.ready for stats in classes),
-        delayed=sum(stats.delayed for stats in classes),
-        blocked=sum(stats.blocked for stats in classes),
-        running=sum(stats.running for stats in classes),
-        dead=sum(stats.dead for stats in classes),
+        ready=zero + sum(stats.ready for stats in classes),
+        delayed=zero + sum(stats.delayed for stats in classes),
+        blocked=zero + sum(stats.blocked for stats in classes),
+        running=zero + sum(stats.running for stats in classes),
+        dead=zero + sum(stats.dead for stats in classes),
         oldest_ready_s=max((stats.oldest_ready_s for stats in classes), default=0.0),
         sla_share=sum(stats.started_in_sla_total for stats in classes) / started if started else None,
-        problem=f"the counts are incomplete: {describe_silent(silent_shards)}" if silent_shards else "",
+        silent_shards=list(silent_shards),
     )
 
 
 def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> PoolSummary:
     queues = [_queue(dispatchers, name, silent_shards) for name in QUEUES]
     offers = [instance for each in dispatchers for instance in each.instances]
+    zero = AtLeast() if silent_shards else 0
     instances = [
         InstanceSummary(
             id=group[0].id,
             slots=max(offer.slots for offer in group),
-            running=sum(offer.running for offer in group),
+            running=zero + sum(offer.running for offer in group),
             excluded_reason=_first(offer.excluded_reason for offer in group),
             is_dedicated=any(offer.is_dedicated for offer in group),
             app_version=_first(offer.app_version for offer in group),
         )
         for group in _group(offers, lambda offer: offer.id)
     ]
-    slots = sum(each.slots for each in instances if not each.excluded_reason)
-    problems = list(dict.fromkeys(queue.problem for queue in queues if queue.problem))
+    answered = [each.dispatcher_id for each in dispatchers if each.dispatcher_id]
+    # Every dispatcher knows all instances.
+    slots = sum(each.slots for each in instances if not each.excluded_reason) if answered else zero
+    problems = [describe_incomplete(silent_shards)] if silent_shards else []
     # An idle pool may have scaled to zero on purpose.
     if not slots and (ready := sum(queue.ready for queue in queues)):
         start = "start a worker with --app, unless the pool is autoscaled"
@@ -125,13 +154,14 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
     return PoolSummary(
         name=dispatchers[0].pool,
         balancer=_first(each.balancer for each in dispatchers),
-        dispatchers=[each.dispatcher_id for each in dispatchers if each.dispatcher_id],
+        dispatchers=answered,
         instances=instances,
         slots=slots,
         running=sum(queue.running for queue in queues),
         waiting=sum(queue.ready + queue.delayed + queue.blocked for queue in queues),
         dead=sum(queue.dead for queue in queues),
         problems=problems,
+        silent_shards=list(silent_shards),
     )
 
 

@@ -48,7 +48,7 @@ async def _tasks(view: View) -> Context:
 
 def _is_used(queue: QueueSummary) -> bool:
     counts = (queue.ready, queue.running, queue.delayed, queue.blocked, queue.dead)
-    return any(counts) or bool(queue.problem) or queue.sla_share is not None
+    return any(counts) or bool(queue.silent_shards) or queue.sla_share is not None
 
 
 async def _form(view: View) -> Context:

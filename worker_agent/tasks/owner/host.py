@@ -245,7 +245,8 @@ class Owners:
         answers = {each: self.driver.settle(each.gate) for each in self.node.owners if each.is_loaded}
         if answers:
             await asyncio.wait(answers.values(), timeout=TAKEOVER_WAIT_S / 2)
-        return [each for each, answer in answers.items() if not answer.cancel() and not answer.exception()]
+        current = [each for each, answer in answers.items() if not answer.cancel() and not answer.exception()]
+        return [each for each in current if not each.is_closed]  # One may have closed while another was awaited.
 
     def on_lease_grant(self, grant: LeaseGrant) -> None:
         """Take the other dispatchers' usage and the suspects."""

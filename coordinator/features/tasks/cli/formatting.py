@@ -15,7 +15,7 @@ from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.features.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.model_calls import ModelCall
-from coordinator.features.tasks.summary import PoolSummary, QueueSummary
+from coordinator.features.tasks.summary import AtLeast, PoolSummary, QueueSummary, describe_incomplete
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
@@ -168,7 +168,7 @@ def tasks_table(response: records.ListTasksResponse) -> str:
         for task in response.tasks
     ]
     columns = [*map(Column, ("ID", "NAME", "USER", "CLASS", "STATE")), *_numbers("AGE")]
-    return join_sections(table(columns, rows) if rows else "no tasks", _truncation_note(response))
+    return _listing(response, table(columns, rows) if rows else "", "no tasks")
 
 
 def dead_letters_table(response: records.ListTasksResponse) -> str:
@@ -185,11 +185,13 @@ def dead_letters_table(response: records.ListTasksResponse) -> str:
         for task in response.tasks
     ]
     columns = [*map(Column, ("ID", "NAME", "USER")), *_numbers("AGE"), Column("ERROR", wrap=True)]
-    return join_sections(table(columns, rows) if rows else "no dead letters", _truncation_note(response))
+    return _listing(response, table(columns, rows) if rows else "", "no dead letters")
 
 
-def _truncation_note(response: records.ListTasksResponse) -> str:
-    return "more tasks may match; raise --limit or add a filter" if response.is_truncated else ""
+def _listing(response: records.ListTasksResponse, text: str, empty: str) -> str:
+    text = text or (f"{empty} in the other shards" if response.silent_shards else empty)
+    more = "more tasks may match; raise --limit or add a filter" if response.is_truncated else ""
+    return _with_warnings([describe_incomplete(response.silent_shards)], join_sections(text, more))
 
 
 def catalog_table(catalog: records.Catalog) -> str:
@@ -224,7 +226,7 @@ def queues_table(queues: Sequence[QueueSummary]) -> str:
     ]
     counts = _numbers("READY", "DELAYED", "BLOCKED", "RUNNING", "DEAD", "OLDEST", "SLA")
     text = table([*map(Column, ("POOL", "QUEUE")), *counts], rows) if rows else NO_APPLICATION
-    return _with_warnings((f"pool {queue.pool}: {queue.problem}" for queue in queues if queue.problem), text)
+    return _with_warnings((describe_incomplete(queue.silent_shards) for queue in queues), text)
 
 
 def pool_problems(pools: Iterable[PoolSummary]) -> list[str]:
@@ -241,15 +243,16 @@ def pools_table(pools: Sequence[PoolSummary]) -> str:
     rows = [
         [
             pool.name,
-            f"{sum(not instance.excluded_reason for instance in pool.instances)}/{len(pool.instances)}",
+            "?"
+            if isinstance(pool.slots, AtLeast)
+            else f"{sum(not instance.excluded_reason for instance in pool.instances)}/{len(pool.instances)}",
             *map(str, (pool.slots, pool.running, pool.waiting, pool.dead)),
             pool.balancer or "by_class",
-            names(sorted(set(pool.dispatchers) - {""})),
         ]
         for pool in pools
     ]
     counts = _numbers("INSTANCES", "SLOTS", "RUNNING", "WAITING", "DEAD")
-    columns = [Column("POOL"), *counts, Column("BALANCER"), Column("DISPATCHER", wrap=True)]
+    columns = [Column("POOL"), *counts, Column("BALANCER")]
     return _with_warnings(pool_problems(pools), table(columns, rows) if rows else NO_APPLICATION)
 
 
@@ -266,7 +269,8 @@ def pool_text(pool: PoolSummary) -> str:
         for each in pool.instances
     ]
     columns = [Column("INSTANCE"), Column("VERSION"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
-    return join_sections(pools_table([pool]), table(columns, rows) if rows else "no instance is connected")
+    empty = "the instances are unknown" if isinstance(pool.slots, AtLeast) else "no instance is connected"
+    return join_sections(pools_table([pool]), table(columns, rows) if rows else empty)
 
 
 def _expiry(task: records.Task) -> str:
@@ -286,5 +290,5 @@ def _numbers(*titles: str) -> list[Column]:
 
 
 def _with_warnings(problems: Iterable[str], text: str) -> str:
-    warnings = join_lines(*(paragraph(problem, "warning: ") for problem in dict.fromkeys(problems)))
+    warnings = join_lines(*(paragraph(problem, "warning: ") for problem in dict.fromkeys(problems) if problem))
     return join_sections(warnings, text)

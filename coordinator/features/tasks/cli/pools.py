@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import click
 
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.features.tasks.cli.formatting import pool_text, pools_table
 from coordinator.features.tasks.client import PoolsClient
+from coordinator.features.tasks.summary import summary_to_plain
 
 
 @click.group(cls=Group)
@@ -28,7 +27,7 @@ def list_pools(session: Session) -> None:
       clusterctl pools list
     """
     summaries = session.client(PoolsClient).list()
-    session.show({"pools": [asdict(pool) for pool in summaries]}, lambda: pools_table(summaries))
+    session.show({"pools": [summary_to_plain(pool) for pool in summaries]}, lambda: pools_table(summaries))
 
 
 @pools.command()
@@ -44,4 +43,4 @@ def show(session: Session, pool: str) -> None:
     if not pool:
         raise click.UsageError("POOL is empty; see `clusterctl pools list`")
     (summary,) = session.client(PoolsClient).list(pool=pool)
-    session.show(asdict(summary), lambda: pool_text(summary))
+    session.show(summary_to_plain(summary), lambda: pool_text(summary))

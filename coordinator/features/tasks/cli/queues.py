@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import click
 
 from coordinator.common.console.errors import EXIT_FAILED
@@ -12,6 +10,7 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
 from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option, submitted_options
 from coordinator.features.tasks.client import QueuesClient
+from coordinator.features.tasks.summary import summary_to_plain
 
 _all_option = click.option("--all", is_flag=True, help="Select every dead letter that matches --pool and --queue.")
 
@@ -35,7 +34,7 @@ def list_queues(session: Session, pool: str) -> None:
       clusterctl queues list --pool gpt
     """
     summaries = session.client(QueuesClient).list(pool=pool)
-    session.show({"queues": [asdict(queue) for queue in summaries]}, lambda: queues_table(summaries))
+    session.show({"queues": [summary_to_plain(queue) for queue in summaries]}, lambda: queues_table(summaries))
 
 
 @queues.command()
