@@ -82,7 +82,7 @@ def test_a_missing_raft_connection_names_the_port(survey: Survey) -> None:
     assert "from m3 to m2 at m2:3" in problem(survey)
 
 
-def test_a_dispatcher_outage_is_reported_once(survey: Survey) -> None:
+def test_a_silent_shard_is_reported_once(survey: Survey) -> None:
     """Every pool sees the same outage."""
-    survey.queues = [QueueSummary(pool, "high", 0, 0, 0, 0, 0, 0, None, "it is down") for pool in "ab"]
-    assert problem(survey).startswith("queues failed: it is down")
+    survey.queues = [QueueSummary(pool, "high", 0, 0, 0, 0, 0, 0, None, [7]) for pool in "ab"]
+    assert problem(survey).startswith("queues failed: tasks are missing from counts and lists: shard 7 did not answer")

@@ -2,37 +2,47 @@
 
 from coordinator.api.v1.task_pb2 import ClassStats, GetPoolStatsResponse, InstanceStats, PoolStats
 from coordinator.features.tasks.model import parse_priority
-from coordinator.features.tasks.summary import InstanceSummary, summarize_pools, summarize_queues
+from coordinator.features.tasks.summary import InstanceSummary, summarize_pools, summarize_queues, summary_to_plain
 
 
-def dispatcher(ready: int, excluded_reason: str = "") -> PoolStats:
-    return PoolStats(
-        pool="gpt",
-        classes=[
-            ClassStats(priority=parse_priority("P2"), ready=ready, started_total=4, started_in_sla_total=3),
-            ClassStats(priority=parse_priority("P3"), delayed=1, running=2),
-        ],
-        instances=[InstanceStats(id="w1", slots=5, running=2, excluded_reason=excluded_reason)],
+def stats(*ready: int, excluded_reason: str = "") -> GetPoolStatsResponse:
+    """Return one pool in one dispatcher for each count of ready tasks."""
+    return GetPoolStatsResponse(
+        pools=[
+            PoolStats(
+                pool="gpt",
+                dispatcher_id=f"w{number}",
+                classes=[
+                    ClassStats(priority=parse_priority("P2"), ready=count, started_total=4, started_in_sla_total=3),
+                    ClassStats(priority=parse_priority("P3"), delayed=1, running=2),
+                ],
+                instances=[InstanceStats(id="w1", slots=5, running=2, excluded_reason=excluded_reason)],
+            )
+            for number, count in enumerate(ready)
+        ]
     )
 
 
 def test_dispatchers_and_classes_are_added_up() -> None:
-    """An instance and its slots count once, although every dispatcher sees them."""
-    stats = GetPoolStatsResponse(pools=[dispatcher(1), dispatcher(2)])
-    critical, high, _, _ = summarize_queues(stats)
+    """An instance appears once, and all dispatchers share its slots."""
+    critical, high, _, _ = summarize_queues(stats(1, 2))
     assert (high.ready, high.delayed, high.sla_share, critical.sla_share) == (3, 2, 0.75, None)
-    (pool,) = summarize_pools(stats)
+    (pool,) = summarize_pools(stats(1, 2))
     assert (pool.instances, pool.waiting, pool.problems) == ([InstanceSummary("w1", 5, 4, "")], 5, [])
 
 
 def test_a_pool_without_slots_is_a_problem_only_while_tasks_are_ready() -> None:
     """Scaling an idle pool to zero causes no warning."""
-    idle, stuck = (summarize_pools(GetPoolStatsResponse(pools=[dispatcher(each, "draining")]))[0] for each in (0, 7))
-    assert not idle.problems
-    assert "no instance accepts tasks (7 ready)" in stuck.problems[0]
+    assert not summarize_pools(stats(0, excluded_reason="draining"))[0].problems
+    (problem,) = summarize_pools(stats(7, excluded_reason="draining"))[0].problems
+    assert "no instance accepts tasks (7 ready)" in problem
 
 
-def test_silent_shards_are_reported_once() -> None:
-    """Each of the four queues has the same problem."""
-    (pool,) = summarize_pools(GetPoolStatsResponse(pools=[dispatcher(0)], silent_shards=[3]))
-    assert pool.problems == ["the counts are incomplete: shard 3 did not answer"]
+def test_counts_that_lack_a_shard_never_look_exact() -> None:
+    """That includes their sums, and the output for scripts."""
+    (response := stats(204)).silent_shards.append(7)
+    (pool,) = summarize_pools(response)
+    assert f"{pool.waiting} {pool.dead} {sum([1, pool.waiting])} {pool.slots}" == "205+ ? 206+ 5"
+    assert pool.problems == ["tasks are missing from counts and lists: shard 7 did not answer"]
+    plain = summary_to_plain(pool)
+    assert (plain["waiting"], plain["instances"][0]["running"], plain["silent_shards"]) == (None, None, [7])
