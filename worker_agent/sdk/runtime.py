@@ -185,7 +185,7 @@ class Append(Request[int | None]):
 
     entries: list[JournalEntry]
     is_lazy: bool = False
-    """Do not wait in any case, because a replay would find the same without them."""
+    """Return None at once, without suspending the caller, and raise nothing."""
 
 
 @dataclass(frozen=True)

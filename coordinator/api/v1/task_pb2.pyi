@@ -498,6 +498,7 @@ class TaskOutput(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     RETRACTED_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    RETRACTED_ATTEMPTS_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """The pipeline stage; 0 for a plain task."""
     index: _builtins.int
@@ -512,6 +513,10 @@ class TaskOutput(_message.Message):
     def retracted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The indexes of earlier values to discard, because the work that emitted them was interrupted or redone."""
 
+    @_builtins.property
+    def retracted_attempts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The `attempt` of each retracted value."""
+
     def __init__(
         self,
         *,
@@ -520,10 +525,11 @@ class TaskOutput(_message.Message):
         value: _builtins.str = ...,
         retracted: _abc.Iterable[_builtins.int] | None = ...,
         attempt: _builtins.int = ...,
+        retracted_attempts: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "retracted", b"retracted", "stage", b"stage", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "index", b"index", "retracted", b"retracted", "retracted_attempts", b"retracted_attempts", "stage", b"stage", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

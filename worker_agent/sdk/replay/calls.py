@@ -68,6 +68,8 @@ APPEND_REPLY_S_MAX = 0.25
 """A later reply does not, because it may have waited while this process was frozen or blocked."""
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
+LAZY_CHARS_MAX, LAZY_ENTRY_CHARS = 64 << 10, 256
+"""Output is sent without waiting for a reply, until it adds up to this. That keeps a handler from outrunning storage."""
 NOTES = "/notes/"
 """Begins the path of a note. No handler enters this scope, so a note is never reported as unused."""
 UNUSED_NAMES_MAX = 20
@@ -141,6 +143,7 @@ class Replay:
         self.unsent: list[JournalEntry] = []
         """Entries of the step log that go with the next write."""
         self.is_closed = False
+        self._lazy_chars = 0
         self._lease_checked_until_s = 0.0
         self.now_ms = 0
         """The cluster's time when the last step started."""
@@ -431,7 +434,14 @@ class Replay:
         await self._load()
         self.check()
         self._add_output([self._output.emit(self._position(), self._scope.step, value)])
-        await self._append([])
+        self._lazy_chars += len(value) + LAZY_ENTRY_CHARS
+        if self._lazy_chars > LAZY_CHARS_MAX or self.unsent or len(self._output.unsent) != 1:
+            self._lazy_chars = 0
+            await self._append([])
+        else:
+            entries, self._output.unsent = self._output.unsent, []
+            await self._runtime.call(Append(entries, is_lazy=True))
+            await asyncio.sleep(0)  # It is sent now, even if the handler goes on to compute.
 
     def retract_step(self) -> None:
         """Retract what the running step has emitted so far."""
@@ -552,6 +562,13 @@ class Replay:
     async def append(self, entries: list[JournalEntry]) -> None:
         """Append entries of the step log, after the unsent ones, and wait until they are durable."""
         await self._append(entries)
+
+    async def append_lazily(self, entry: JournalEntry) -> None:
+        """Append an entry that a replay would derive again if it were lost, without waiting if it is the only one."""
+        if self.unsent or self._output.unsent or self._unsent_reads:
+            await self._append([entry])
+        else:
+            await self._runtime.call(Append([entry], is_lazy=True))
 
     async def load(self) -> None:
         """Read the journal, unless that is done."""

@@ -42,6 +42,7 @@ from worker_agent.sdk.runtime import (
     ForgetReads,
     FreezeSandbox,
     Invocation,
+    JournalEntry,
     ListBlobs,
     ListSchedules,
     Now,
@@ -356,6 +357,12 @@ class Attempt:
             call.cancel()
 
     # Requests from the handler. See sdk/runtime.py for their meaning.
+
+    def append_lazily(self, entries: list[JournalEntry]) -> None:
+        """Serve a lazy `Append`. The handler's next other one waits if too much is unstored."""
+        if self._stopped is None and not self._has_ended:
+            self.link.append(entries, is_lazy=True)
+            self._note_progress()
 
     async def serve(self, request: RuntimeRequest) -> Response:
         """Serve a request in the current task, which is cancelled if the attempt ends first."""

@@ -2,7 +2,8 @@
 
 A frame is a 4-byte length and a JSON array of the messages from one event-loop turn. A message is
 [number, method, arguments] for a call, [number, "return", value] or [number, "raise", [type, message]] for its reply.
-[number, "interrupt", null] cancels a call, which still gets a reply.
+[number, "interrupt", null] cancels a call, which still gets a reply. [null, "note", arguments] gets none, and costs
+no asyncio task.
 
 A call is a `Request`. Its method is the class name in snake case, and its arguments are the fields in order. Both ends
 validate what they receive against the declared types, so a message can only create a request from the receiver's list.
@@ -88,11 +89,15 @@ class Channel:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         serve: Callable[[str, list[Any]], Awaitable[Response]],
+        take_note: Callable[..., None] | None = None,
     ) -> None:
         self._reader = reader
         self._writer = writer
         self._serve = serve
+        self._take_note = take_note
         self._loop = asyncio.get_running_loop()
+        self._done: asyncio.Future[Any] = self._loop.create_future()
+        self._done.set_result(None)
         self._numbers = itertools.count()
         self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
         self._serving: dict[int, asyncio.Task[None]] = {}
@@ -126,6 +131,11 @@ class Channel:
                 reply.add_done_callback(lambda _: self._send(number, "interrupt", None) if reply.cancelled() else None)
         return reply
 
+    def note(self, *arguments: object) -> asyncio.Future[Any]:
+        """Have the other end call its `take_note`, in order with the calls. Return a future that is done."""
+        self._send(None, "note", arguments)
+        return self._done
+
     async def run(self) -> None:
         """Handle messages until the connection ends or carries an invalid frame, then fail the pending calls."""
         self._running = asyncio.current_task()
@@ -144,6 +154,9 @@ class Channel:
                     reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
 
     def _receive(self, number: int, method: str, value: Any) -> None:
+        if method == "note" and self._take_note:
+            self._loop.call_soon(self._take_note, *value)  # Earlier calls have not started yet.
+            return
         if method == "interrupt":
             if task := self._serving.get(number):
                 self._loop.call_soon(task.cancel)  # A task that is cancelled before it starts would not reply.

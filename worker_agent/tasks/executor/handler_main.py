@@ -41,7 +41,7 @@ from worker_agent.sdk.metering.attribution import PROCESS
 from worker_agent.sdk.replay import branches
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import Changes, Invocation, R, Request, Response, Result, Wait
+from worker_agent.sdk.runtime import Append, Changes, Invocation, R, Request, Response, Result, Wait
 from worker_agent.sdk.threads import carry_context
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
@@ -90,6 +90,8 @@ class _RemoteRuntime(NamedTuple):
     number: int
 
     def call(self, request: Request[R]) -> asyncio.Future[R]:
+        if isinstance(request, Append) and request.is_lazy:
+            return self.channel.note(self.number, *(list(vars(each).values()) for each in request.entries))
         # A wait that the handler has given up must not count as part of a cycle. Effects always run to their end.
         return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result | Wait))
 

@@ -168,7 +168,7 @@ class OwnerLink:
     def append(self, entries: Iterable[JournalEntry], *, is_lazy: bool = False) -> asyncio.Future[None] | None:
         """Add entries atomically. Return what to await if they include a step, or if too much is unstored."""
         write = self._entries(entries)
-        write.is_lazy = (is_lazy or not write.steps) and self._held.unacked_bytes < UNACKED_BYTES_MAX
+        write.is_lazy = is_lazy or (not write.steps and self._held.unacked_bytes < UNACKED_BYTES_MAX)
         is_awaited, number = not write.is_lazy, self.write(write)
         return self.until_stored(number) if is_awaited else None
 

@@ -33,7 +33,7 @@ from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.sdk.runtime import Invocation, R, Request, Response, RuntimeRequest
+from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request, Response, RuntimeRequest
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
@@ -102,6 +102,9 @@ class RunningAttempt(Protocol):
     def is_waiting(self) -> bool: ...
 
     async def serve(self, request: RuntimeRequest) -> Response: ...
+
+    def append_lazily(self, entries: list[JournalEntry]) -> None:
+        """Serve a lazy `Append`."""
 
     def leave(self) -> None:
         """Suspend at the next opportunity instead of waiting in memory."""
@@ -367,10 +370,17 @@ class HandlerProcess:
             writer.close()
             return
         self._listener.close()
-        self._channel = Channel(reader, writer, self._serve)
+        self._channel = Channel(reader, writer, self._serve, self._append_lazily)
         self._background.append(reading := asyncio.create_task(self._channel.run()))
         reading.add_done_callback(self._end)
         self._connected.set()
+
+    def _append_lazily(self, number: int, *entries: list[Any]) -> None:
+        try:
+            if attempt := self.attempts.get(number):
+                attempt.append_lazily([JournalEntry(*each) for each in entries])
+        except (TypeError, ValueError) as error:
+            self.kill(f"it sent an invalid journal entry: {error}")
 
     async def _serve(self, method: str, arguments: list[Any]) -> Response:
         number, *fields = arguments

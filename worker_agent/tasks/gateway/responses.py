@@ -41,11 +41,15 @@ def encode_event(kind: str, data: str, event_id: str = "") -> bytes:
 
 def encode_output(output: TaskOutput) -> bytes:
     """Encode an emitted value as an `output` event, or a retraction as a `retract` event with the ids to discard."""
-    event_id = f"{output.stage}.{output.index}" + ("" if output.attempt == 1 else f".{output.attempt}")
+    event_id = _event_id(output.stage, output.index, output.attempt)
     if not output.retracted:
         return encode_event("output", output.value, event_id)
-    ids = [f"{output.stage}.{index}" for index in output.retracted]
+    ids = [_event_id(output.stage, *each) for each in zip(output.retracted, output.retracted_attempts, strict=True)]
     return encode_event("retract", schema.encode({"ids": ids}), event_id)
+
+
+def _event_id(stage: int, index: int, attempt: int) -> str:
+    return f"{stage}.{index}" if attempt == 1 else f"{stage}.{index}.{attempt}"
 
 
 def describe_error(error: Exception) -> tuple[int, schema.Error]:

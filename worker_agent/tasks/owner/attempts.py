@@ -708,7 +708,7 @@ def _is_own_key(key: str) -> bool:
 def _is_retraction(entry: JournalEntry) -> bool:
     with suppress(ValueError, TypeError, RecursionError):
         task_pb2.TaskOutput(retracted=(indexes := json.loads(entry.value)))
-        return entry.kind == "retraction" and isinstance(indexes, list) and max(indexes, default=0) < 1 << 30
+        return entry.kind == "retraction" and isinstance(indexes, list) and all(0 < each < 1 << 30 for each in indexes)
     return False
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskOutput, TaskUpdate
@@ -143,8 +143,9 @@ class Follower:
             self._index += 1
             position = self._offset + self._index
             if each.kind != "output":
-                if seen := [self._offset + index for index in json.loads(each.value) if index not in self._skipped]:
-                    update.output.add(stage=stage, index=position, retracted=seen, attempt=each.attempt)
+                if seen := [index for index in json.loads(each.value) if index not in self._skipped]:
+                    output = update.output.add(stage=stage, index=position, attempt=each.attempt)
+                    self._retract(output, seen, source)
             elif self._index not in self._skipped:
                 update.output.add(stage=stage, index=position, value=each.value, attempt=each.attempt)
         return is_behind and bool(page)
@@ -159,10 +160,22 @@ class Follower:
             position, attempt = (self._after.index, self._after.attempt) if self._after.stage == stage else (0, 0)
             self._unverified_attempt = attempt if position > offset else 0
         if self._offset < position < offset:
-            update.output.add(stage=stage, index=offset, retracted=range(self._offset + 1, position + 1)[:VOID_MAX])
+            taker = self._owner.row(self.home, self._source_id) if self._source_id else None
+            seen = range(1, position - self._offset + 1)[:VOID_MAX]
+            self._retract(update.output.add(stage=stage, index=offset), seen, taker, self._after.attempt or 1)
         self._source_id, self._offset, self._index = source.task.id, offset, max(0, position - offset)
         self._watch({row.task.id, source.task.id})
         self._load_skipped(source)
+
+    def _retract(self, output: TaskOutput, indexes: Sequence[int], source: TaskRow | None, attempt: int = 0) -> None:
+        """Name values in a retraction, each with its attempt as stored in `source`, or else with `attempt`."""
+        attempts: dict[int, int] = {}
+        for index in sorted(indexes) if source else ():
+            if source and index not in attempts:
+                page = map(JournalEntry.FromString, self.home.read_log(source, OUTPUTS, index - 1))
+                attempts.update(enumerate((each.attempt for each in page), index))
+        output.retracted.extend(self._offset + index for index in indexes)
+        output.retracted_attempts.extend(attempts.get(index, attempt) for index in indexes)
 
     def _load_skipped(self, source: TaskRow) -> None:
         self._skipped, prefix, after = set(), log_prefix(source) + RETRACTIONS, ""
@@ -183,7 +196,7 @@ class Follower:
         if kept and attempt_at(kept) > number:
             kept = bisect_right(range(1, kept), number, key=attempt_at)
         if kept < self._index:
-            lost = range(self._offset + kept + 1, self._offset + self._index + 1)[:VOID_MAX]
-            update.output.add(stage=stage, index=self._offset + kept, retracted=lost)
+            lost = range(kept + 1, self._index + 1)[:VOID_MAX]
+            self._retract(update.output.add(stage=stage, index=self._offset + kept), lost, None, number)
             self._index = kept
             self._load_skipped(source)
