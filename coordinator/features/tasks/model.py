@@ -117,14 +117,14 @@ def parse_state(name: str) -> task_pb2.TaskState.ValueType:
 _TASK_ID = re.compile(r"[0-9a-f]{16}-[0-9a-f]{24}")
 SYSTEM_HOMES = [f"{JOURNAL_PREFIX}home/{index}" for index in range(64)]
 """One key for each task without a user would split shards, which count their users."""
-_SYSTEM_HOME_AT = {key_hash(home): home for home in SYSTEM_HOMES}
+SYSTEM_HOME_AT = {key_hash(home): home for home in SYSTEM_HOMES}
 
 
 def home_of(submission: task_pb2.TaskSubmission) -> str:
     """Return where a submission is stored. It must have an idempotency key or a nonce."""
     if submission.user:
         return submission.user
-    if submission.parent_id and (home := _SYSTEM_HOME_AT.get(task_hash(submission.parent_id))):
+    if submission.parent_id and (home := SYSTEM_HOME_AT.get(task_hash(submission.parent_id))):
         return home
     return SYSTEM_HOMES[hashlib.blake2b(_identity(submission)).digest()[0] % len(SYSTEM_HOMES)]
 

@@ -7,19 +7,18 @@ import queue
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import grpc
 import pytest
-from worker_agent.tasks.timers.layout import turn_mutations
 
 from coordinator.api import records
 from coordinator.api.v1 import (
     catalog_pb2,
-    dispatch_pb2,
     quota_pb2,
     schedule_pb2,
     session_pb2,
@@ -27,25 +26,27 @@ from coordinator.api.v1 import (
     task_pb2,
     types_pb2,
 )
-from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
 from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
 from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
-from coordinator.api.v1.task_pb2_grpc import TaskServiceStub
-from coordinator.client import ClusterClient
+from coordinator.client import ClusterClient, TaskRequest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import Forbidden, Refused, UnknownTask
+from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.tasks.model import partition_key
+from coordinator.features.tasks.model import task_hash
+from coordinator.features.tasks.waits import new_signal
 from tests.support.access import address_of, certify, clusterctl, error_of
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, unique_name
+from tests.support.hostile import Hostile, attach
+from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -94,7 +95,9 @@ class Joined:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        return with_cross_user_instances(config, ["trusted"])
+        return with_cross_user_instances(
+            replace(config, tasks=replace(config.tasks, history_bytes_max=8 << 20)), ["trusted"]
+        )
 
     with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=3, change=change) as cluster:
         cluster.start()
@@ -144,24 +147,30 @@ def register(joined: Joined, gateway_address: str = "", **definitions: Any) -> N
         client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
 
 
-def dispatcher_of(cluster: LocalCluster, partition: str) -> tuple[str, Role]:
-    with cluster.client() as client:
-        shards = [each for each in client.shards.list().shards if each.lo <= key_hash(partition_key(partition))]
-    return address_of(cluster, shards[-1].primary)
+def register_as_shard_worker(cluster: LocalCluster, **definitions: Any) -> None:
+    own = catalog_pb2.AppInstance(id="w1", incarnation=Joined(cluster, "w1").node().incarnation)
+    with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
+        client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
 
 
 @contextmanager
-def attached(cluster: LocalCluster, caller: Credentials, pool: str, name: str, outbox: Any = None) -> Iterator[Any]:
-    """Attach to a pool's dispatcher as an executor, and yield its frames. `outbox` is a queue of further ones."""
-    hello = dispatch_pb2.ExecutorHello(partition=f"{pool}.0", instance_id=caller.identity.id, task_names=[name])
-    status = dispatch_pb2.InstanceStatus(slots=1, health="healthy")
-    outbox = outbox or queue.SimpleQueue()
-    outbox.put(dispatch_pb2.ExecutorFrame(hello=hello, status=status))
-    with connect(dispatcher_of(cluster, hello.partition), caller) as channel:
-        try:
-            yield DispatchServiceStub(channel).Attach(iter(outbox.get, None), timeout=WAIT_S)
-        finally:
-            outbox.put(None)
+def attached(joined: Joined, user: str, pool: str, name: str, **status: Any) -> Iterator[Hostile]:
+    """Offer a handler to the owner of a user."""
+    with joined.cluster.client() as client:
+        owner = address_of(joined.cluster, owner_of(client, user))
+    with connect(owner, joined.credentials) as channel, attach(channel, joined.id, pool, name, **status) as hostile:
+        yield hostile
+
+
+@pytest.fixture
+def thief(cluster: LocalCluster) -> Iterator[Joined]:
+    """The only instance of a new pool. The pool and its one task have the instance's name."""
+    name = unique_name("thief")
+    register_as_shard_worker(cluster, tasks=[{"name": name, "pool": name}])
+    yield Joined(cluster, name).join(pools=[name])
+    clusterctl(cluster, f"tasks undefine {name}")
+    logs = "".join(each.read_text() for each in (cluster.directory / "logs").iterdir())
+    assert "internal error" not in logs, logs[logs.index("internal error") :][:5000]
 
 
 def test_an_instance_gets_its_terms_and_runs_tasks(cluster: LocalCluster, instance: Joined) -> None:
@@ -214,7 +223,13 @@ def test_an_instance_may_not_act_as_a_shard_worker(cluster: LocalCluster, instan
     master, worker, caller = address_of(cluster, "m1"), address_of(cluster, "w1"), instance.credentials
     for method in ("KeyService/GetClusterKeys", "CronService/ListJobs", "ClusterService/StreamEvents"):
         assert "its role is instance" in error_of(master, caller, method)
-    for method in ("ReplicationService/Open", "StateService/ListUsers", "QuotaService/GetQuotaUsage"):
+    for method in (
+        "ReplicationService/Open",
+        "StateService/ListUsers",
+        "QuotaService/GetQuotaUsage",
+        "DispatchService/Deliver",
+        "DispatchService/GetTaskStatuses",
+    ):
         assert "its role is instance" in error_of(worker, caller, method)
     operator, address = cluster.credentials(), instance.node().grpc_address
     assert operator is not None
@@ -224,11 +239,15 @@ def test_an_instance_may_not_act_as_a_shard_worker(cluster: LocalCluster, instan
 
 def test_an_instance_may_not_serve_or_register_other_pools(cluster: LocalCluster, instance: Joined) -> None:
     """It cannot attach to pool b, or change, move or shadow its task."""
+    intruder = Joined(cluster, "intruder").join(pools=["a"])
+    with attached(intruder, "bob", "b", "other") as hostile, pytest.raises(grpc.RpcError, match="admitted"):
+        hostile.take()
     with (
-        attached(cluster, instance.credentials, "b", "other") as frames,
-        pytest.raises(grpc.RpcError, match="admitted"),
+        connect(address_of(cluster, "w1"), intruder.credentials) as channel,
+        attach(channel, "b1", "b", "other") as hostile,
+        pytest.raises(grpc.RpcError, match="may not attach as"),
     ):
-        next(frames)
+        hostile.take()
     own = catalog_pb2.AppInstance(id="a1", incarnation=instance.node().incarnation)
     attempts: list[Any] = [{"tasks": [{"name": "other", "pool": pool}]} for pool in "ab"]
     attempts.append({"pipelines": [{"name": "other", "stages": [{"task": "turn"}]}]})
@@ -256,7 +275,7 @@ def test_an_instance_may_not_widen_its_authority_with_a_definition(cluster: Loca
 
 
 @pytest.mark.parametrize("pool", ["trusted", "untrusted"])
-def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: str) -> None:
+def test_acting_for_other_users_needs_the_pools_option(cluster: LocalCluster, pool: str) -> None:
     """An instance gains nothing by taking a cross_user task that a shard worker has registered."""
     joined = Joined(cluster, pool).join(pools=[pool])
     task = catalog_pb2.TaskDefinition(name=pool, pool=pool, cross_user=True)
@@ -264,21 +283,15 @@ def test_a_cross_user_grant_needs_the_pools_option(cluster: LocalCluster, pool: 
         with in_session(joined):
             register(joined, tasks=[task])
     else:
-        node = Joined(cluster, "w1").node()
-        own = catalog_pb2.AppInstance(id=node.id, incarnation=node.incarnation)
-        with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
-            client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, tasks=[task]))
+        register_as_shard_worker(cluster, tasks=[task])
     with cluster.client() as client:
         client.tasks.submit(pool, user="eve")
-        with attached(cluster, joined.credentials, pool, pool) as frames:
-            held = next(each for frame in frames for each in frame.assignments)
-        child = task_pb2.TaskSubmission(name=pool, user="bob", parent_id=held.task_id, caller_id=held.task_id)
-        child.nonce, child.credential.grant = "1", held.grant
-        with connect(dispatcher_of(cluster, f"{pool}.0"), joined.credentials) as channel:
-            request = task_pb2.SubmitTasksRequest(partition=f"{pool}.0", tasks=[child])
-            [outcome] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes
+        with attached(joined, "eve", pool, pool) as hostile:
+            hostile.take()
+            reply = hostile.ask(child={"submission": {"name": pool, "user": "bob"}})
+            hostile.succeed()
         client.tasks.undefine(pool)
-    assert outcome.HasField("error") == ("cross_user_instances" in outcome.error.message) == (pool == "untrusted")
+    assert reply.HasField("error") == ("cross_user_instances" in reply.error.message) == (pool == "untrusted")
 
 
 @pytest.mark.parametrize("pool", ["trusted", "untrusted"])
@@ -287,46 +300,33 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
     joined, user = Joined(cluster, f"{pool}-parent").join(pools=[pool]), f"eve-{pool}"
     plain, admin, chain, own_chain = (f"{pool}-{name}" for name in ("plain", "admin", "chain", "own"))
     stages: Any = [{"task": plain}, {"task": admin}]
-    definitions: Any = {
-        "tasks": [{"name": plain, "pool": pool}, {"name": admin, "pool": "admin", "cross_user": True}],
-        "pipelines": [{"name": chain, "stages": stages}],
-    }
-    own = catalog_pb2.AppInstance(id="w1", incarnation=Joined(cluster, "w1").node().incarnation)
-    with client_as(cluster, load(leaf_files(cluster.certificates, Role.WORKER, "w1"))) as client:
-        client.internal.register_app(catalog_pb2.RegisterAppRequest(instance=own, **definitions))
+    tasks = [{"name": plain, "pool": pool}, {"name": admin, "pool": "admin", "cross_user": True}]
+    register_as_shard_worker(cluster, tasks=tasks, pipelines=[{"name": chain, "stages": stages}])
     errors = {}
     with cluster.client() as client:
-        item, outbox = client.tasks.submit(chain, user=user), queue.SimpleQueue[Any]()
-        with attached(cluster, joined.credentials, pool, plain, outbox) as frames:
-            held = next(each for frame in frames for each in frame.assignments)
-            result = dispatch_pb2.AttemptResult(task_id=held.task_id, attempt=held.attempt, result="{}")
-            result.outcome = task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
-            outbox.put(dispatch_pb2.ExecutorFrame(results=[result]))
-            wait_until(lambda: (task := item.get()).error or task.name == admin, "the next stage")
-        errors["result"] = item.get().error
-        for path, name, home in (("child", admin, "admin"), ("delayed", admin, "admin"), ("pipeline", chain, pool)):
-            child = task_pb2.TaskSubmission(name=name, user=user, parent_id=held.task_id, caller_id=held.task_id)
-            child.idempotency_key, child.is_check, child.credential.grant = path, path == "delayed", held.grant
-            with connect(dispatcher_of(cluster, f"{home}.0"), joined.credentials) as channel:
-                request = task_pb2.SubmitTasksRequest(partition=f"{home}.0", tasks=[child])
-                errors[path] = TaskServiceStub(channel).SubmitTasks(request, timeout=WAIT_S).outcomes[0].error.message
-
-        schedule = schedule_pb2.ScheduleDefinition(
-            task=admin, arguments="{}", timing=schedule_pb2.ScheduleTiming(every_ms=1000)
-        )
-        write = state_pb2.WriteRequest(user=user, grant=held.grant, request_id=pool, include_hidden=True)
-        write.mutations.extend(turn_mutations(held, {"s": schedule}, [], 1))
-        shard = [each for each in client.shards.list().shards if each.lo <= key_hash(user)][-1]
-        assert error_of(address_of(cluster, shard.in_sync[-1]), joined.credentials, "StateService/Write", write) == ""
+        item = client.tasks.submit(chain, user=user)
+        with attached(joined, user, pool, plain) as hostile:
+            hostile.take()
+            for path, name in (("child", admin), ("check", admin), ("pipeline", chain)):
+                child = {"name": name, "user": user, "idempotency_key": path, "is_check": path == "check"}
+                errors[path] = hostile.ask(child={"submission": child}).error.message
+            schedule = schedule_pb2.ScheduleDefinition(task=admin, arguments="{}", timing={"every_ms": 1000})
+            assert hostile.write(changes={"schedules": {"s": schedule.SerializeToString()}}) == ""
+            hostile.succeed("{}")
+            errors["result"] = item.get().error
+            client.tasks.submit(plain, user=user)
+            hostile.take()
+            delayed = {"name": admin, "user": user, "delay_s": 1}
+            errors["delayed"] = hostile.write(changes={"children": [{"submission": delayed}]})
 
         def status() -> schedule_pb2.ScheduleStatus:
             operator = cluster.credentials()
             assert operator is not None
-            with connect(address_of(cluster, shard.primary), operator) as channel:
+            with connect(address_of(cluster, owner_of(client, user)), operator) as channel:
                 listed = ScheduleServiceStub(channel).ListSchedules(schedule_pb2.ListSchedulesRequest(user=user))
             return listed.schedules[0].status
 
-        wait_until(lambda: (found := status()).last_run.is_queued or found.last_error, "the schedule's first run")
+        wait_until(lambda: (found := status()).last_run.task_id or found.last_error, "the schedule's first run")
         errors["schedule"] = status().last_error
         with in_session(joined):
             try:
@@ -336,7 +336,7 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
                 errors["definition"] = str(error)
         clusterctl(cluster, f"tasks undefine {chain} {plain} {admin}")
     refused = [path for path, error in errors.items() if f"tasks.pools.{pool}.cross_user_instances" in error]
-    paths = ["result", "child", "delayed", "pipeline", "schedule", "definition"]
+    paths = ["child", "check", "pipeline", "result", "delayed", "schedule", "definition"]
     assert refused == ([] if pool == "trusted" else paths), errors
     assert pool == "untrusted" or not any(errors.values())
 
@@ -354,40 +354,194 @@ def test_an_instance_may_not_list_a_gateway(cluster: LocalCluster, instance: Joi
         register(joined, "127.0.0.1:9")
 
 
-def test_an_instance_reaches_only_the_users_whose_tasks_it_holds(cluster: LocalCluster, instance: Joined) -> None:
+def test_an_attempt_reaches_only_its_own_user(cluster: LocalCluster, thief: Joined) -> None:
+    """Another user's state and tasks are out of its reach even on the same owner, and so are its user's hidden rows."""
+    client, name = cluster.client(), thief.id
+    owner = owner_of(client, "bob")
+    located = client.shards.locate([unique_name("eve") for _ in range(50)]).locations
+    user = next(each.key for each in located if each.primary == owner)
+    bobs, own = client.tasks.submit(name, user="bob", delay_s=3600), client.tasks.submit(name, user=user)
+    with attached(thief, user, name, name) as hostile:
+        hostile.take()
+        assert hostile.write(changes={"mutations": [{"key": "k", "put": b"own"}]}) == ""
+        assert [each.value for each in hostile.ask(read={"user": "bob", "keys": ["k"]}).read.items] == [b"own"]
+        assert [each.value for each in hostile.ask(scan={"user": "bob", "include_hidden": True}).scan.items] == [b"own"]
+        refused: list[tuple[Any, str]] = [
+            ({"read": {"keys": [f"{JOURNAL_PREFIX}totals"], "include_hidden": True}}, "Forbidden"),
+            ({"scan": {"prefix": JOURNAL_PREFIX, "include_hidden": True}}, "InvalidRequest"),
+            ({"child": {"submission": {"name": name, "user": "bob"}}}, "Forbidden"),
+            ({"child": {"submission": {"name": name}}}, "Forbidden"),
+            ({"signal": {"id": bobs.id, "signal": new_signal("go", 1)}}, "TaskNotFound"),
+            ({"result_of": bobs.id}, "TaskNotFound"),
+        ]
+        assert [hostile.ask(**request).error.code for request, _ in refused] == [code for _, code in refused]
+        forged = {"name": name, "user": user, "id": bobs.id, "parent_id": bobs.id, "delay_s": 3600}
+        child = client.tasks.handle(hostile.ask(child={"submission": forged}).tasks[0].id).get()
+        assert (child.user, child.parent_id) == (user, own.id)
+
+        # If it stayed suspended, it would learn when the other task ends.
+        assert not hostile.write(
+            result={"outcome": task_pb2.ATTEMPT_OUTCOME_SUSPENDED, "wait": {"children": [bobs.id]}}
+        )
+        assert not own.get().wait
+        hostile.take()
+        hostile.succeed()
+        commits: list[Any] = [
+            {"mutations": [{"key": key, "delete": True}]}
+            for key in (GENERATION_KEY, f"{JOURNAL_PREFIX}totals", f"{SCHEDULE_STATUS_PREFIX}s")
+        ]
+        commits += [
+            {"children": [{"submission": each}]}
+            for each in ({"name": name, "user": "bob"}, {"name": "later", "user": user})
+        ]
+        for changes in commits:
+            task = client.tasks.submit(name, user=user)
+            hostile.take()
+            assert hostile.write(changes=changes)
+            assert task.get().state == "failed"
+    assert not bobs.get().signals
+    assert [each.id for each in client.tasks.list(user="bob", name=name).tasks] == [bobs.id]
+
+
+def test_an_instance_cannot_use_the_attempt_of_another(cluster: LocalCluster, thief: Joined) -> None:
+    """Knowing the attempt's id does not help."""
+    accomplice, name = Joined(cluster, unique_name("accomplice")).join(pools=[thief.id]), thief.id
+    task = cluster.client().tasks.submit(name, user="eve")
+    with attached(thief, "eve", name, name) as holder, attached(accomplice, "eve", name, name) as other:
+        holder.take()
+        other.attempt_id = holder.attempt_id
+        other.tell(request={"number": 1, "read": {"keys": ["k"]}})
+        other.tell(write={"number": 1, "result": {"outcome": task_pb2.ATTEMPT_OUTCOME_REJECTED}})
+        other.send(strays={holder.attempt_id: task.id})
+        assert other.receive("revocation", "reply", "ack", "reclaim").revocation
+        holder.succeed("1")
+    assert task.result(WAIT_S) == 1
+
+
+def test_an_instance_cannot_grow_a_journal_without_limit(cluster: LocalCluster, thief: Joined) -> None:
+    """Neither with the last write of each attempt, nor with an output that would not fit into a reader's message."""
+    tasks, name = cluster.client().tasks, thief.id
+    with attached(thief, "eve", name, name) as hostile:
+        task, errors = tasks.submit(name, user="eve"), []
+        for _ in range(3):
+            hostile.take()
+            errors.append(hostile.write(steps=[bytes(5 << 20)], result={"outcome": task_pb2.ATTEMPT_OUTCOME_RELEASED}))
+        assert ["history_bytes_max" in each for each in errors] == [False, False, True]
+        tasks.submit(name, user="eve")
+        hostile.take()
+        assert "emit less" in hostile.write(outputs=[{"kind": "output", "value": "1" * (5 << 20)}])
+    assert task.wait(WAIT_S).state == "failed"
+
+
+def test_an_instances_status_breaks_no_balancer_or_listing(cluster: LocalCluster, thief: Joined) -> None:
+    """A thinking time of -5 s would divide by zero, and the slots would overflow their sum."""
+    client, name = cluster.client(), thief.id
+    status: Any = {"thinking_ms": -5000, "cpu_percent": float("nan"), "slots": 2**32 - 1}
+    accomplice = Joined(cluster, unique_name("accomplice")).join(pools=[name])
+    with (
+        attached(thief, "eve", name, name, **status) as first,
+        attached(accomplice, "eve", name, name, **status) as second,
+    ):
+        for hostile in (first, second):
+            hostile.send(
+                loads=[{"pool": name, "free": 1, "unreserved": 1}],
+                strays={1: client.tasks.submit(name, user="eve", delay_s=3600).id},
+            )
+            hostile.receive("revocation")
+        assert client.tasks.submit(name, user="eve").get().state == "running"
+        first.send(offers=[{"pool": name, "status": {"health": "x" * (1 << 20), "health_reason": "x" * (1 << 20)}}])
+
+        def reasons() -> list[str]:
+            return [
+                each.excluded_reason
+                for pool in client.pools.list()
+                for each in pool.instances
+                if "xxx" in each.excluded_reason
+            ]
+
+        assert len(wait_until(reasons, "the instance is excluded")[0]) < 2000
+
+
+@pytest.mark.parametrize("user", ["mallory", ""])
+def test_random_frames_restart_no_owner(cluster: LocalCluster, thief: Joined, user: str) -> None:
+    """The `thief` fixture looks for internal errors. Whatever was stored can still be read."""
+    client, name, rng = cluster.client(), thief.id, Random(user)
+    texts = [
+        "",
+        "k",
+        name,
+        name,
+        user,
+        "{}",
+        "[1]",
+        "null",
+        "output",
+        "output",
+        "retraction",
+        "0" * 24,
+        "\0",
+        "é" * 600,
+    ]
+    texts += [JOURNAL_PREFIX, "ctx.submit x", '{"name": "\\ud800"}', client.tasks.submit(name, delay_s=3600).id]
+    shards, seen = client.shards.list().shards, set[str]()
+    addresses = {each: address_of(cluster, each) for each in cluster.worker_ids}
+    with ExitStack() as stack:
+        channels = {each: stack.enter_context(connect(at, thief.credentials)) for each, at in addresses.items()}
+        for _ in range(25):
+            task = client.tasks.submit(name, user=user, priority="P0")
+            owner = [each.primary for each in shards if each.lo <= task_hash(task.id)][-1]
+            with attach(channels[owner], name, name, name) as hostile:
+                seen.add(task_id := hostile.take().task_id)
+                with suppress(grpc.RpcError):  # A frame that is refused ends the stream.
+                    hostile.send_random(rng, [*texts, task_id])
+                    hostile.send(strays={0: task_id})
+                    while hostile.receive("revocation").attempt_id:
+                        pass
+            client.tasks.list(name=name, limit=5)
+            client.tasks.handle(task_id).cancel()
+    for handle in map(client.tasks.handle, seen):
+        handle.get(load=False)
+        list(handle.steps())
+    client.pools.list()
+
+
+def test_a_grant_reaches_only_its_users_generation_and_quota(
+    cluster: LocalCluster, instance: Joined, thief: Joined
+) -> None:
     """Single, batched, pipelined and forwarded requests all need the right grant, and so do quota charges."""
-    thief = Joined(cluster, "thief").join(pools=["a"]).credentials
-    with cluster.client() as client, attached(cluster, thief, "a", "turn") as frames:
-        next(frames)
-        clusterctl(cluster, "nodes drain a1")
-        wait_until(lambda: "draining" in clusterctl(cluster, "pools show a"), "a1 takes no tasks")
-        client.tasks.submit("turn", user="eve")
-        grant = next(each for frame in frames for each in frame.assignments).grant
-        client.nodes.undrain("a1")
+    name, caller = thief.id, thief.credentials
+    with cluster.client() as client, attached(thief, "eve", name, name) as hostile:
+        client.tasks.submit(name, user="eve")
+        grant = hostile.take().grant
         shard = [each for each in client.shards.list().shards if each.lo <= key_hash("eve")][-1]
     for worker_id in shard.in_sync:  # The backup forwards.
         worker = address_of(cluster, worker_id)
-        own, foreign = (state_pb2.ReadRequest(user=user, keys=["k"], grant=grant) for user in ("eve", "bob"))
-        assert error_of(worker, thief, "StateService/Read", own) == ""
-        assert "does not cover" in error_of(worker, thief, "StateService/Read", foreign)
-        assert "issued to thief" in error_of(worker, instance.credentials, "StateService/Read", own)
+        own, foreign = (
+            state_pb2.ReadRequest(user=user, keys=[GENERATION_KEY], grant=grant, include_hidden=True)
+            for user in ("eve", "bob")
+        )
+        state_read = state_pb2.ReadRequest(user="eve", keys=["k"], grant=grant)
+        assert "does not cover" in error_of(worker, caller, "StateService/Read", state_read)
+        assert error_of(worker, caller, "StateService/Read", own) == ""
+        assert "does not cover" in error_of(worker, caller, "StateService/Read", foreign)
+        assert f"issued to {name}" in error_of(worker, instance.credentials, "StateService/Read", own)
         for method, request in (("Scan", state_pb2.ScanRequest), ("Write", state_pb2.WriteRequest)):
-            assert "no valid grant" in error_of(worker, thief, f"StateService/{method}", request(user="bob"))
+            assert "no valid grant" in error_of(worker, caller, f"StateService/{method}", request(user="bob"))
         operations = [state_pb2.Operation(read=own), state_pb2.Operation(read=foreign)]
         numbered = [state_pb2.NumberedOperation(number=n, operation=each) for n, each in enumerate(operations, 1)]
         charges = [
             quota_pb2.QuotaOperation(
-                reservation_id=name,
-                reserve=quota_pb2.ReserveQuota(user=user, instance="thief", grant=grant, task_id=task_id),
+                reservation_id=reservation_id,
+                reserve=quota_pb2.ReserveQuota(user=user, instance=name, grant=grant, task_id=task_id),
             )
-            for name, user, task_id in (
-                ("thief/1", "eve", ""),
-                ("thief/2", "bob", ""),
+            for reservation_id, user, task_id in (
+                (f"{name}/1", "eve", ""),
+                (f"{name}/2", "bob", ""),
                 ("a1/3", "eve", ""),
-                ("thief/4", "eve", "bobs-task"),
+                (f"{name}/4", "eve", "bobs-task"),
             )
         ]
-        with connect(worker, thief) as channel:
+        with connect(worker, caller) as channel:
             state = StateServiceStub(channel)
             outcomes = [*state.Execute(state_pb2.ExecuteRequest(operations=operations)).outcomes]
             responses = state.Pipeline(iter([state_pb2.PipelineRequest(operations=numbered)]))
@@ -413,8 +567,8 @@ def test_operators_delete_definitions(cluster: LocalCluster, instance: Joined) -
             client.tasks.undefine("other")
         clusterctl(cluster, "tasks undefine other both")
         assert [*client.tasks.catalog().tasks] == ["turn"]
-        with pytest.raises(UnknownTask):
-            client.tasks.submit("other", {"value": 1})
+        request = TaskRequest(name="other", arguments={"value": 1})
+        wait_until(lambda: isinstance(client.tasks.submit_many([request])[0], UnknownTask), "the owners refuse it")
 
 
 def test_revoked_daemons_may_not_act(cluster: LocalCluster, instance: Joined, tmp_path: Path) -> None:

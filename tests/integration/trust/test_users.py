@@ -197,7 +197,7 @@ def test_a_handler_cannot_reach_another_users_tasks(client: ClusterClient) -> No
 
 
 async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, service: str) -> None:
-    """With an instance's certificate, a call needs a token or a grant, and the dispatcher enforces its scope."""
+    """With an instance's certificate, a call needs a token, and the owner enforces its scope."""
     security = replace(cluster.config.security, directory=str(cluster.certificates))
     credentials = daemon_credentials(replace(cluster.config, security=security), Role.WORKER, "w2")
     address = next(each.node.grpc_address for each in cluster.client().nodes.list().nodes if each.node.id == "w1")
@@ -206,23 +206,32 @@ async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, serv
     async with open_channel(address, [], credentials, Role.WORKER) as channel:
         tasks: Any = task_pb2_grpc.TaskServiceStub(channel)
         calls: dict[str, Any] = {
-            name: {"id": task_id} for name in ("GetTask", "CancelTask", "ReadJournal", "StreamTask")
+            name: {"id": task_id} for name in ("GetTask", "CancelTask", "SignalTask", "ReadJournal")
         }
-        calls |= {name: {"ids": [task_id]} for name in ("ResolveDeadLetters", "GetTaskWaits")}
-        for method, fields in (calls | {"ListTasks": {}, "GetPoolStats": {}, "TakePending": {}}).items():
-            for partition in ("", "default.0"):
-                rpc = getattr(tasks, method)(getattr(task_pb2, f"{method}Request")(partition=partition, **fields))
+        for method, fields in (
+            calls | {"ResolveDeadLetters": {"ids": [task_id]}, "ListTasks": {}, "GetPoolStats": {}}
+        ).items():
+            for is_routed in (False, True):
                 with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):
-                    await (rpc.read() if method == "StreamTask" else rpc)
-        with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):
-            await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=[task_pb2.TaskSubmission(name="whoami")]))
-        waits = tasks.WaitTasks(task_pb2.WaitTasksRequest(ids=[task_id], partition="default.0"))
-        assert [each.errors[task_id].code async for each in waits] == ["Forbidden"]
+                    await getattr(tasks, method)(getattr(task_pb2, f"{method}Request")(is_routed=is_routed, **fields))
+        for rpc in (
+            tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=[task_pb2.TaskSubmission(name="whoami")])),
+            tasks.StreamTask(task_pb2.StreamTaskRequest(id=task_id)).read(),
+            tasks.WaitTasks(task_pb2.WaitTasksRequest(ids=[task_id])).read(),
+        ):
+            with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):
+                await rpc
+        following = tasks.FollowTasks()
+        for credential, code in ((None, "Forbidden"), (ann, "TaskNotFound")):
+            subscription = task_pb2.TaskSubscription(id=task_id, credential=credential)
+            await following.write(task_pb2.FollowTasksRequest(subscriptions=[subscription]))
+            assert [each.error.code for each in (await following.read()).updates] == [code]
+        following.cancel()
         forged: list[dict[str, Any]] = [{"credential": {}}, {"credential": {"grant": b"x" * 40}}, {"user": "bob"}]
         forged += [{"id": MISSING}, {"parent_id": task_id}, {"caller_id": task_id}, {"pipeline": {}}]
         valid: dict[str, Any] = {"name": "whoami", "user": "ann", "credential": ann}
         items = [task_pb2.TaskSubmission(**valid | fields) for fields in [*forged, {}]]
-        response = await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=items, partition="default.0"))
+        response = await tasks.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=items, is_routed=True))
         assert [each.error.code for each in response.outcomes] == ["Forbidden"] * len(forged) + [""]
 
 

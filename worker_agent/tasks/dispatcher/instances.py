@@ -63,6 +63,7 @@ class Instance:
         """Queue the answer to a heartbeat."""
         if self.wake:
             self._confirmations.append(confirmation)
+            self.unsent_bytes += confirmation.ByteSize()
             self.wake()
 
     def announce(self, demand: PoolDemand) -> None:
@@ -76,6 +77,7 @@ class Instance:
         if not (self._messages or self._confirmations or self._demands):
             return None
         frame = DispatcherFrame(heard_s=self.heard_sent_s, confirmations=self._confirmations)
+        self.unsent_bytes -= sum(each.ByteSize() for each in self._confirmations)
         self._confirmations, left_bytes = [], self.unsent_bytes - BATCH_BYTES
         while self._messages and self.unsent_bytes > left_bytes:
             message, size_bytes = self._messages.popleft()

@@ -30,7 +30,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     TaskAssignment,
 )
 from coordinator.common.model import Clock
-from coordinator.features.tasks.model import BATCH_BYTES
+from coordinator.features.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
 from worker_agent.tasks.executor.slots import Slots
 
 CHECK_S = 0.25
@@ -179,7 +179,7 @@ class Holder:
     def take_frame(self, stream: Stream) -> InstanceFrame | None:
         """Return the next frame to send, if there is anything."""
         frame, now_s, size_bytes = InstanceFrame(), self._clock.monotonic(), 0
-        while stream.messages and size_bytes < BATCH_BYTES:
+        while stream.messages and size_bytes < BATCH_BYTES and len(frame.messages) < BATCH_TASKS_MAX:
             message, message_bytes = stream.messages.popleft()
             frame.messages.append(message)
             size_bytes += message_bytes

@@ -37,6 +37,7 @@ from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     InvalidRequest,
+    Overloaded,
     PayloadTooLarge,
     QueueFull,
     RefusalReason,
@@ -66,6 +67,12 @@ STORE_S = 0.75
 """How long a lazy write may stay in memory. With the period of the checks, it is stored within a second."""
 WRITE_BYTES_MAX = 13 << 20
 """It shares a replication message of at most 16 MiB."""
+OUTPUT_BYTES_MAX = 4 << 20
+"""One value or retraction. It shares a message with the output of other users."""
+DELAYED_CHILDREN_MAX = 10_000
+"""In one commit."""
+BACKLOG_BYTES_MAX = 256 << 20
+"""Requests are refused while this much is waiting to be sent. One of ten bytes can ask for megabytes."""
 INLINE_JOURNAL_BYTES = 64 << 10
 WAITING_SHARE = 4
 """A task that waits again may keep one part in this many of the budget, which is also that of its whole shard."""
@@ -104,7 +111,7 @@ class Attempt(Claim):
         self._received = self._applied = row.last_write
         self._steps: list[bytes] = []
         self._lines: list[bytes] = []
-        self._unsaved_bytes = 0
+        self._unsaved_bytes = self._held_reply_bytes = 0
         self._blocked: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
         self._ended_ids: set[str] | None = None
@@ -278,6 +285,10 @@ class Attempt(Claim):
     def _has_ended(self, task_id: str) -> bool:
         """Return whether an awaited task is known to have ended, as it may have while the handler was leaving."""
         if not task_id.startswith(f"{self.home.hash:016x}"):
+            try:
+                self._letter(watch=task_id)
+            except CoordinatorError:  # Waking it later would tell it when another user's task has ended.
+                return True
             return task_id in (self._ended_ids or ())
         row = self.owner.row(self.home, task_id)
         return row is None or self.owner.current(self.home, row).task.state in model.FINAL_STATES
@@ -387,7 +398,11 @@ class Attempt(Claim):
         bytes_max, total_bytes = self.owner.settings.history_bytes_max, self.row.log_bytes + self._unsaved_bytes
         if size_bytes > WRITE_BYTES_MAX:
             raise PayloadTooLarge(f"the task writes {size_bytes} bytes at once; write at most {WRITE_BYTES_MAX}")
+        if size_bytes > OUTPUT_BYTES_MAX and any(each.ByteSize() > OUTPUT_BYTES_MAX for each in write.outputs):
+            raise PayloadTooLarge(f"the task emits or retracts over {OUTPUT_BYTES_MAX} bytes at once; emit less")
         if write.HasField("result"):
+            if total_bytes > bytes_max and (write.steps or write.lines or write.outputs):
+                raise _history_error(bytes_max)  # A last write may cross the limit, but not that of every attempt.
             result, is_success = write.result, write.result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
             is_known = result.outcome and result.outcome in task_pb2.AttemptOutcome.values()
             if write.is_lazy or not is_known or is_success != write.HasField("changes"):
@@ -402,10 +417,7 @@ class Attempt(Claim):
                 f"(tasks.history_bytes_max / {WAITING_SHARE}); record less, or replace a loop with ctx.schedule"
             )
         elif total_bytes + size_bytes > bytes_max and total_bytes + size_bytes - write.changes.ByteSize() > bytes_max:
-            raise PayloadTooLarge(
-                f"the task's steps, output and log exceed tasks.history_bytes_max ({bytes_max} bytes); "
-                "record less, split the task, or replace an endless loop with ctx.schedule"
-            )
+            raise _history_error(bytes_max)
         elif self.home.live_bytes + self.home.totals.bytes > USER_BUDGETS * bytes_max:
             raise PayloadTooLarge(
                 f"the journals of its user's unfinished tasks and dead letters exceed {USER_BUDGETS} times "
@@ -475,8 +487,15 @@ class Attempt(Claim):
         if not changes.ByteSize():
             return True
         home, owner, now_ms = self.home, self.owner, self.owner.clock.wall_ms()
-        children = [self._complete(each) for each in changes.children]
+        if len(changes.children) > DELAYED_CHILDREN_MAX:
+            raise PayloadTooLarge(
+                f"the task commits over {DELAYED_CHILDREN_MAX} delayed children at once; submit fewer"
+            )
+        if children := [self._complete(each) for each in changes.children]:
+            owner.check_bytes(home, admission.AWAITED_SIGNAL_SHARES)  # Nothing refuses them after this.
         for child in children:
+            if self.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
+                model.find_definition(owner.context.catalog, child.submission.name)
             child.submission.is_committed, child.submission.is_check = True, False
             admission.admit(child.submission, owner.context.catalog, owner.settings, now_ms)
         if changes.mutations or changes.schedules:
@@ -517,10 +536,21 @@ class Attempt(Claim):
 
     def _reply(self, number: int, reply: AttemptReply) -> None:
         reply.number = number
-        self._send(OwnerMessage(reply=reply))
+        self._held_reply_bytes += (size_bytes := reply.ByteSize())
+        self.home.later(self._send_reply, OwnerMessage(attempt_id=self.id, reply=reply), size_bytes)
+
+    def _send_reply(self, message: OwnerMessage, size_bytes: int) -> None:
+        self._held_reply_bytes -= size_bytes
+        self.instance.send(message)
+
+    def _check_backlog(self) -> None:
+        if self.instance.unsent_bytes + self._held_reply_bytes > BACKLOG_BYTES_MAX:
+            raise Overloaded(f"over {BACKLOG_BYTES_MAX} bytes wait for instance {self.instance.id}; read less at once")
 
     def _on_request(self, request: AttemptRequest) -> None:
         number, home = request.number, self.home
+        self._check_backlog()
+        request.DiscardUnknownFields()  # They would be stored with a letter.
         match kind := request.WhichOneof("kind"):
             case "read" | "scan":
                 query: ReadRequest | ScanRequest = getattr(request, kind)
@@ -572,6 +602,7 @@ class Attempt(Claim):
         """Answer from the applied rows, which by now have every change that preceded the request."""
         message = OwnerMessage(attempt_id=self.id, reply=AttemptReply(number=number))
         try:
+            self._check_backlog()
             if isinstance(query, ReadRequest):
                 message.reply.read.CopyFrom(self.home.read(partial(writes.read, query)))
             else:
@@ -592,12 +623,10 @@ class Attempt(Claim):
 
     def _letter(self, **content: object) -> Letter:
         letter = Letter(sender_id=self.task.id, only_user=self._scope().user, **content)  # type: ignore[arg-type]
-        if (
-            self.home.user
-            and letter.HasField("only_user")
-            and model.task_hash(letters.addressee(letter)) != self.home.hash
-        ):
-            raise self.owner.not_found(letters.addressee(letter))
+        place = model.task_hash(task_id := letters.addressee(letter))
+        is_elsewhere = place != self.home.hash and (self.home.user or place not in model.SYSTEM_HOME_AT)
+        if is_elsewhere and letter.HasField("only_user"):
+            raise self.owner.not_found(task_id)
         return letter
 
     def _complete(self, request: ChildRequest) -> ChildRequest:
@@ -633,6 +662,8 @@ class Attempt(Claim):
                 admission.admit(child.submission, self.owner.context.catalog, self.owner.settings, 0)
                 self._reply(number, AttemptReply(tasks=[task_pb2.Task(id=child.submission.id)]))
             elif not self.task.cancel_requested:  # Otherwise the attempt is about to stop.
+                if self.row.log_bytes > self.owner.settings.history_bytes_max:
+                    raise _history_error(self.owner.settings.history_bytes_max)
                 self._submit(child, number)
                 self.save()
         except CoordinatorError as error:
@@ -641,7 +672,7 @@ class Attempt(Claim):
     def _submit(self, child: ChildRequest, number: int | None) -> None:
         key = log_prefix(self.row) + RELATIVES + child.submission.id
         self.home.put(key, b"detached" if child.is_detached else b"child")
-        self.row.has_relatives = True
+        self.row.has_relatives, self.row.log_bytes = True, self.row.log_bytes + len(key)
         letter = Letter(submission=child.submission, sender_id=self.task.id)
         letters.post(self.home, letter, None if number is None else partial(self._reply, number))
 
@@ -651,7 +682,6 @@ class Attempt(Claim):
         letter = self._letter(watch=task_id, run_unix_ms=self.task.run_unix_ms)
         if len(self.awaited) >= AWAITED_MAX:
             raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")
-        model.task_hash(task_id)
         if number not in (numbers := self.awaited.setdefault(task_id, [])):
             numbers.append(number)
         self._awaiting_since_s = self.heard_at_s
@@ -699,6 +729,13 @@ _CHILD_FIELDS = (
     "trace_context",
     "is_check",
 )
+
+
+def _history_error(bytes_max: int) -> PayloadTooLarge:
+    return PayloadTooLarge(
+        f"the task's steps, output and log exceed tasks.history_bytes_max ({bytes_max} bytes); "
+        "record less, split the task, or replace an endless loop with ctx.schedule"
+    )
 
 
 def _is_own_key(key: str) -> bool:

@@ -137,7 +137,7 @@ class Node:
         if frame.is_heartbeat:
             instance.confirm(Confirmation(sent_s=frame.sent_s))
             held: defaultdict[Owner, list[int]] = defaultdict(list)
-            for attempt in filter(None, map(claims.get, frame.held)):
+            for attempt in filter(None, map(claims.get, set(frame.held))):
                 attempt.heard_at_s = instance.heard_at_s
                 held[attempt.owner].append(attempt.id)
             for owner, ids in held.items():

@@ -44,6 +44,7 @@ INDEXED_STATES = {
 }
 LIST_SLICE_BYTES = 256 << 10
 """A listing yields after this much, counting 4 KiB for each row besides its size."""
+WAITS_LISTED = 5
 _NEWEST = 1 << 55
 Candidate = tuple[int, Home, str]
 """A task's sequence, home and id."""
@@ -280,6 +281,8 @@ def _summary(task: Task) -> Task:
     """Remove everything that the reader role must not see."""
     for name in ("arguments", "result", "error", "unused_steps", "trace_context", "signals"):
         task.ClearField(name)
+    if task.HasField("wait"):  # A listing must fit into one message.
+        del task.wait.signals[WAITS_LISTED:], task.wait.children[WAITS_LISTED:]
     for attempt in task.attempts:
         attempt.error = ""
     return Task.FromString(task.SerializeToString())  # Clearing a field does not free its memory.

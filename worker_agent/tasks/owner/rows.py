@@ -204,7 +204,7 @@ class Home:
         """Add entries to a log that has `count` of them, and return its new length."""
         prefix, start, size_bytes = log_prefix(row) + log, 0, 0
         for end, entry in enumerate(entries, 1):
-            size_bytes += len(entry)
+            size_bytes += len(entry) + 2  # With its tag and length, so that even an empty one counts.
             if size_bytes >= ROW_BYTES or end == len(entries):
                 self.put(f"{prefix}{count + end:08x}", JournalBatch(entries=entries[start:end]).SerializeToString())
                 row.log_bytes += size_bytes + len(prefix)

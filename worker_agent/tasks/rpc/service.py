@@ -37,7 +37,7 @@ from worker_agent.tasks.owner.rows import PAGE_ROWS, Home
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
-from worker_agent.tasks.rpc.terms import confine_address, confine_frame
+from worker_agent.tasks.rpc.terms import confine_frame, confine_hello
 
 T = TypeVar("T")
 PARSED_HERE_BYTES = 2 << 10
@@ -319,7 +319,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if (caller := caller_of(context)) and caller.id != hello.instance_id:
             raise Forbidden(f"{caller.uri} may not attach as instance {hello.instance_id!r}")
         terms, has_frame, is_drained = terms_of_caller(context), asyncio.Event(), asyncio.Event()
-        confine_address(hello, terms, context.peer())
+        confine_hello(hello, terms, context.peer())
         wake = has_frame.set
         instance = self._driver.apply(node.connect, hello, terms is not None and not terms.holds_shards, wake)
 

@@ -1,23 +1,38 @@
-"""Hold a stateless instance's frames to the terms in its certificate. Pure."""
+"""Hold a stateless instance's frames to the terms in its certificate, and to values that the owners can use. Pure.
+
+Whatever an instance sends may end up in a row, a listing or a heartbeat that other users depend on, so its size is
+limited. Its rate is not: an instance can keep a shard worker busy until it is revoked.
+"""
 
 from __future__ import annotations
 
 from urllib.parse import unquote
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello
+from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello, InstanceStatus
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.tls.terms import require_pools
+from coordinator.features.tasks.model import BATCH_TASKS_MAX, ERROR_CHARS_MAX
 from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
 
+NAME_CHARS_MAX = 128
+SLOTS_MAX = 1_000_000
+"""The slots of a pool are added up in 32 bits."""
 
-def confine_address(hello: InstanceHello, terms: WorkerTerms | None, peer: str) -> None:
+
+def confine_hello(hello: InstanceHello, terms: WorkerTerms | None, peer: str) -> None:
     """Make a stateless instance's address name the host that it calls from, so that it cannot have others probed.
 
-    `peer` is as gRPC reports it, such as "ipv4:10.0.0.7:41234". Raises InvalidRequest if the address has no port.
+    `peer` is as gRPC reports it, such as "ipv4:10.0.0.7:41234".
+
+    Raises:
+        InvalidRequest: The address has no port, or the incarnation is too long.
     """
+    if len(hello.incarnation) > NAME_CHARS_MAX:
+        raise InvalidRequest(f"the incarnation is too long; use at most {NAME_CHARS_MAX} characters")
     if hello.address and terms is not None and not terms.holds_shards:
         host, _ = split_address(unquote(peer).partition(":")[2])
         hello.address = join_address(host, split_address(hello.address)[1])
@@ -30,26 +45,47 @@ def confine_frame(
 
     Raises:
         Forbidden: It offers a pool that is not its own.
-        InvalidRequest: The frame has an unknown pool, or a number that the owners cannot use.
+        InvalidRequest: The frame has an unknown pool, too many messages, or a value that the owners cannot use.
     """
+    if len(frame.messages) > BATCH_TASKS_MAX:
+        raise InvalidRequest(f"the frame has {len(frame.messages)} messages; send at most {BATCH_TASKS_MAX}")
     numbers: list[float] = [frame.sent_s, *frame.pauses.values()]
     for offer in frame.offers:
         require_pools(instance_id, [offer.pool], terms)
         if offer.pool not in catalog.pools:
             raise InvalidRequest(f"pool {offer.pool[:100]!r} is not known here yet; register the app first")
-        status = offer.status
-        numbers += (status.cpu_percent, status.memory_percent, status.thinking_ms)
+        _clamp(status := offer.status)
         status.weight, status.is_dedicated, status.is_stateless = weight, bool(terms and terms.dedicated), True
     for message in frame.messages:
         waits = []
         if message.HasField("report"):
             waits.append((report := message.report).wait)
+            report.DiscardUnknownFields()
+            report.app_version = report.app_version[:NAME_CHARS_MAX]
             numbers += (report.started_unix_ms, report.idle_ms, report.idle_since_unix_ms, report.progressed_unix_ms)
         elif not (write := message.write).is_lazy:
             waits.append(write.result.wait)
             numbers += (write.result.retry_after_s, write.usage.tokens, write.usage.output_tokens, write.usage.cost_usd)
-        if not all(0 <= each.until_unix_ms < 10**13 and each.ByteSize() <= CONDITION_BYTES_MAX for each in waits):
+        if not all(map(_is_valid, waits)):
             raise InvalidRequest("the frame has a wake condition that is too late or too large")
     for number in numbers:
         if not abs(number) < 1e15:
             raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")
+
+
+def _clamp(status: InstanceStatus) -> None:
+    """The balancers divide by these numbers, and the texts are shown to operators."""
+    status.slots = min(status.slots, SLOTS_MAX)
+    status.cpu_percent, status.memory_percent = (
+        min(max(0, each), 100) for each in (status.cpu_percent, status.memory_percent)
+    )
+    status.thinking_ms = min(max(0, status.thinking_ms), 1e9)
+    status.health, status.health_reason = status.health[:NAME_CHARS_MAX], status.health_reason[:ERROR_CHARS_MAX]
+
+
+def _is_valid(wait: WakeCondition) -> bool:
+    return (
+        0 <= wait.until_unix_ms < 10**13
+        and wait.ByteSize() <= CONDITION_BYTES_MAX
+        and all(len(name) <= NAME_CHARS_MAX for name in (*wait.signals, *wait.children))
+    )
