@@ -164,6 +164,8 @@ class TaskRouter:
             for batch in model.batches(queued, lambda item: item.submission.ByteSize()):
                 batch = [item for item in batch if not self._has_left(lane, item)]
                 outcomes: list[Submitted] = []
+                if failure and not failure.DEFINITE:
+                    failure = errors.Overloaded(f"not sent, because earlier tasks got no answer: {failure}", 1.0)
                 try:
                     if batch and not failure:  # After a failure, do not spend another timeout on each remaining batch.
                         outcomes = await self._send_batch(batch, may_defer=isinstance(lane, int))

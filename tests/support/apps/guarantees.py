@@ -1,6 +1,7 @@
 """Handlers that a test advances by hand. Each notes its start in the file `gate`, and may wait for `gate.LABEL`."""
 
 import asyncio
+import os
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,29 @@ async def collect(ctx: Context, count: int = 0) -> list[Any]:
     items = [await ctx.wait_for("item") for _ in range(count)]
     await ctx.state.append("history", items)
     return items
+
+
+@app.task
+async def listen(ctx: Context) -> list[Any]:
+    """It takes each item as it arrives, until one is None."""
+    items = []
+    while (item := await ctx.wait_for("item")) is not None:
+        items.append(item)
+    return items
+
+
+@app.task(cross_user=True)
+async def notify(ctx: Context, gate: str, task_id: str) -> None:
+    note(gate, "notify")
+    await ctx.signal(task_id, "go")
+
+
+@app.task(pool="ejecting", attempts_max=1)
+async def place(failing_pid: int = 0) -> int:
+    """It returns the process id of its worker, or fails there."""
+    if os.getppid() == failing_pid:
+        raise ConnectionError
+    return os.getppid()
 
 
 @app.task

@@ -114,9 +114,14 @@ class Intake:
             charged = await asyncio.gather(*(self._charge(tasks[index], gateways[index]) for index in indexes))
             refusals = dict(zip(indexes, charged, strict=True))
         if indexes := remaining():
-            if loop.time() > refuse_at_s:
-                raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", retry_after_s=1.0)
-            self._owners.check_writable(owner)
+            try:
+                if loop.time() > refuse_at_s:
+                    raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
+                self._owners.check_writable(owner)
+            except Overloaded:
+                # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
+                if not self._driver.apply(_are_stored, owner, [tasks[each] for each in indexes]):
+                    raise
             pending = {each: (tasks[each], refusals.get(each)) for each in indexes}
             homes = self._driver.apply(_accept, owner, pending, outcomes)
             await asyncio.gather(*(self._driver.settle(home, is_change=True) for home in homes))
@@ -187,6 +192,10 @@ def _identify(owner: Owner, task: TaskSubmission) -> None:
     # With the generation, an erasure from now on refuses this id.
     task.generation = owner.home(name).generation.number
     task.id = model.new_task_id(task, owner.context.grants.keys().task_id_key, task.generation)
+
+
+def _are_stored(owner: Owner, tasks: Iterable[TaskSubmission]) -> bool:
+    return not owner.is_closed and all(owner.row(owner.gate_of(each.id), each.id) for each in tasks)
 
 
 def _accept(

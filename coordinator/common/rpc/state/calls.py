@@ -276,7 +276,8 @@ class StateCalls:
                 response: Response = await self.watched(attempt(link, clock.attempt_s()), link, [(key_hash, target)])
                 return response
             except CoordinatorError as error:
-                if not attempts.failed(error, address):
+                # A late retry would time out, and turn a definite refusal into an unknown outcome.
+                if not attempts.failed(error, address) or (isinstance(error, Overloaded) and not clock.queue_s()):
                     raise attempts.final() from None
             table = await self.next_table(clock, attempts, table)
 

@@ -186,33 +186,6 @@ def test_a_thawed_attempt_starts_no_further_step(
     assert effects.read() == ["first", "paused", "paused", "second"]
 
 
-@pytest.mark.campaign
-def test_a_last_attempt_that_dies_after_its_commit_has_succeeded(tmp_path: Path, effects: Effects) -> None:
-    """The dispatcher is down from before the commit until the instance is dead, so it gets no report."""
-
-    def change(config: ClusterConfig) -> ClusterConfig:
-        *holders, instance = config.workers
-        workers = (*(replace(each, app="") for each in holders), replace(instance, stateless=True))
-        placement = replace(config.placement, replicas=1, shards=16)
-        return replace(config, workers=workers, worker=replace(config.worker, app=""), placement=placement)
-
-    with app_cluster(tmp_path, APP, workers=3, change=change) as cluster:
-        client = cluster.client()
-        dispatcher = client.pools.list()[0].dispatchers[0]
-        places = client.shards.locate(map(str, range(100))).locations
-        user = next(place.key for place in places if place.primary != dispatcher)
-        # It must pause after its last step, because no step starts without a dispatcher.
-        handle = client.tasks.submit("remember", effects.arguments, user=user, attempts_max=1)
-        effects.wait_paused()
-        cluster.kill(dispatcher)
-        effects.resume()
-        wait_until(lambda: stored(client, user) == {"history": ["[]"]}, "the attempt commits")
-        cluster.kill("w3")
-        cluster.start([dispatcher])
-        assert handle.result(2 * WAIT_S) == "[]"
-        assert [attempt.outcome for attempt in handle.get().attempts] == ["lost"]
-
-
 def short_results(config: ClusterConfig) -> ClusterConfig:
     return replace(config, tasks=replace(config.tasks, result_ttl_s=2.0))
 

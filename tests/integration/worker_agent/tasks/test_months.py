@@ -69,7 +69,7 @@ async def other() -> None: ...
 
 @pytest.mark.campaign
 def test_a_wait_survives_a_restore_and_a_deployment_that_moves_its_task(tmp_path: Path) -> None:
-    """The new code continues it in the old pool."""
+    """The new code continues it in the new pool."""
     (module := tmp_path / "moving.py").write_text(VERSION.format(pool="default"))
     with app_cluster(tmp_path, "moving:app", workers=1) as cluster:
         command, backup = ["--config", str(cluster.config_path)], str(tmp_path / "backup")
@@ -102,7 +102,7 @@ async def approve(ctx: Context) -> str:
 @app.task(pool={pool!r})
 async def count(ctx: Context, label: str) -> str:
     await ctx.state.append("runs", label)
-    return ctx.task_id
+    return {pool!r}
 
 @app.task
 async def parent(ctx: Context, marker: str) -> list:
@@ -112,7 +112,7 @@ async def parent(ctx: Context, marker: str) -> list:
     while not pathlib.Path(marker).exists():
         await asyncio.sleep(0.05)
     await ctx.sleep(0.01)
-    return [await ctx.result(each) == each for each in (child, delayed)]
+    return [await ctx.result(each) for each in (child, delayed)]
 """
 
 
@@ -147,10 +147,10 @@ def test_nothing_runs_twice_or_is_stranded_when_a_task_moves(tmp_path: Path, is_
         deploy(holder)
         marker.touch()
 
-        assert parent.result(WAIT_S) == [True, True]
+        assert parent.result(WAIT_S) == ["old", "newer"]
         again = client.tasks.submit("count", {"label": "keyed"}, user="ann", idempotency_key="k")
         assert (again.id, again.is_duplicate) == (keyed.id, True)
-        assert stale.tasks.submit("count", {"label": "late"}, user="ann").result(WAIT_S).startswith("newer.")
+        assert stale.tasks.submit("count", {"label": "late"}, user="ann").result(WAIT_S) == "newer"
         assert sorted(client.state.tail("ann", "runs", 9)) == [b'"child"', b'"delayed"', b'"keyed"', b'"late"']
         waiting.signal("go")
         assert waiting.result(WAIT_S) == "newer"

@@ -1,4 +1,4 @@
-"""Tasks on real processes while instances and the dispatcher fail and the dispatcher's shard changes."""
+"""Tasks on real processes while their users' shard splits, moves and fails over."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ import pytest
 from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.model import partition_key
 from coordinator.features.tasks.router import task_result
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
+from coordinator.features.tasks.settings import TaskSettings
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -33,7 +32,7 @@ async def test_every_task_finishes_once(tmp_path: Path) -> None:
         return replace(
             config,
             placement=replace(config.placement, shards=3, replicas=2),
-            tasks=TaskSettings(lease_s=4, backoff_s=0.1, pools=(PoolSettings("sum", partitions=2),)),
+            tasks=TaskSettings(lease_s=4, backoff_s=0.1),
             workers=tuple(replace(each, app="tests.support.apps.failover:app") for each in config.workers),
         )
 
@@ -43,17 +42,17 @@ async def test_every_task_finishes_once(tmp_path: Path) -> None:
         admin, addresses = cluster.client(), [cluster.config.masters[0].grpc_address]
 
         def shard_id() -> int:
-            return admin.shards.locate([partition_key("chat.0")]).locations[0].shard_id
+            return admin.shards.locate([USERS[0]]).locations[0].shard_id
 
         def host() -> str:
-            return admin.shards.locate([partition_key("chat.0")]).locations[0].primary
+            return admin.shards.locate([USERS[0]]).locations[0].primary
 
         def split() -> None:
             wait_until(lambda: admin.shards.split(shard_id()), "the split is accepted")
 
         def move() -> None:
             admin.nodes.drain(before := host())
-            wait_until(lambda: host() != before, "the dispatcher's shard moves")
+            wait_until(lambda: host() != before, "the shard moves")
 
         async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=WAIT_S) as client:
             router = client.task_router
@@ -79,8 +78,13 @@ async def test_every_task_finishes_once(tmp_path: Path) -> None:
                 assert [json.loads(entry.value) async for entry in client.state.scan(user)] == [list(range(count))]
             assert len(list(steps.iterdir())) == count * len(USERS)
 
-            # A plain gRPC caller names no partition; the worker routes for it.
-            stub = (await router.connect("chat.0")).tasks
+            # A plain gRPC caller may call any worker, which routes for it.
+            other = next(
+                view.node
+                for view in admin.nodes.list().nodes
+                if view.node.id != host() and cluster.process(view.node.id).process_id
+            )
+            stub = (await router.calls.connect(other.grpc_address, router.calls.clock(WAIT_S))).tasks
             task_id = (await stub.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=submissions[:1]))).outcomes[0].id
             streamed = [each async for each in stub.StreamTask(task_pb2.StreamTaskRequest(id=task_id))]
             assert [output.value for each in streamed for output in each.output] == [str(count + 1)]

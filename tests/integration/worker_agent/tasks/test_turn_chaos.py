@@ -1,4 +1,4 @@
-"""Tasks on real processes while instances and the dispatcher are killed and the dispatcher's shard moves.
+"""Tasks on real processes while instances and owners are killed and shards move.
 
 Traffic runs throughout. In addition, each fault hits tasks that are held between a completed step and their commit.
 """
@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from operator import attrgetter
 from pathlib import Path
 
 import pytest
@@ -24,6 +23,7 @@ from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.support.cluster import Cluster
+from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -78,14 +78,6 @@ class Workload:
         gate.touch()
         self.collect(handles)
 
-    def dispatcher(self, other_than: str = "") -> str:
-        """Wait until a worker other than the given one hosts the dispatcher, and return its id."""
-
-        def host() -> set[str]:
-            return {host for pool in self.client.pools.list() for host in pool.dispatchers} - {other_than, ""}
-
-        return wait_until(host, "a dispatcher answers").pop()
-
     def check(self) -> None:
         completed: dict[str, str] = {}
         for message, event, value in map(str.split, self.journal.read_text().splitlines()):
@@ -97,9 +89,7 @@ class Workload:
         for message, task in self._finished.items():
             assert task.state == "succeeded", task
             assert json.loads(task.result) == completed[message]
-            # The caller is answered from the journal. A dispatcher that dies next takes the record's times with it.
-            outcome = attrgetter("state", "arguments", "result", "error", "outputs")
-            assert outcome(self.client.tasks.handle(task.id).get()) == outcome(task), "a final outcome changed"
+            assert self.client.tasks.handle(task.id).get() == task, "a final record changed"
         for user, history in self._histories.items():
             entry = self.client.state.get(user, "history")
             assert entry is not None
@@ -114,15 +104,15 @@ def inject_faults(cluster: LocalCluster, work: Workload) -> None:
         cluster.wait_ready()
 
     with work.holding("instance") as instances:
-        cluster.kill((instances - {work.dispatcher()}).pop())
+        cluster.kill(instances.pop())
     recover()
-    with work.holding("dispatcher"):
-        cluster.kill(work.dispatcher())
+    with work.holding("owner"):
+        cluster.kill(owner_of(work.client, "owner0"))
     recover()
     with work.holding("move"):
-        host = work.dispatcher()
+        host = owner_of(work.client, "move0")
         work.client.nodes.drain(host)
-        work.dispatcher(other_than=host)
+        wait_until(lambda: owner_of(work.client, "move0") not in ("", host), "the shard moves")
 
 
 def test_accepted_tasks_finish_exactly_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Users are exported, imported and erased while their shard, or a dispatcher's, splits, moves or fails over."""
+"""Users are exported, imported and erased while their shard splits, moves or fails over."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from coordinator.client import ClusterClient, CoordinatorError, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.model import partition_key
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise
 from tests.support.waiting import WAIT_S, wait_until
@@ -91,15 +90,14 @@ def kill(cluster: LocalCluster, client: ClusterClient, key: str) -> None:
     cluster.start([worker])
 
 
-@pytest.mark.parametrize("target", ["user", "dispatcher"])
 @pytest.mark.parametrize("fault", [split, move, kill])
 def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
-    cluster: LocalCluster, tmp_path: Path, fault: Callable[[LocalCluster, ClusterClient, str], None], target: str
+    cluster: LocalCluster, tmp_path: Path, fault: Callable[[LocalCluster, ClusterClient, str], None]
 ) -> None:
     """All three operations go on for as long as the fault lasts, and so do the turns of another user."""
     cluster.wait_ready()
     wait_for_instances(cluster)
-    client, path, prefix = cluster.client(), tmp_path / "seed.gz", f"{fault.__name__}-{target}"
+    client, path, prefix = cluster.client(), tmp_path / "seed.gz", fault.__name__
     client.state.append(seed := f"{prefix}-seed", "log", *ENTRIES)
     with ThreadPoolExecutor(16) as threads:
         list(threads.map(lambda key: client.state.put(seed, key, key.encode()), KEYS))
@@ -152,7 +150,7 @@ def test_nothing_of_an_erased_user_remains_and_others_lose_nothing(
     with ThreadPoolExecutor() as threads:
         jobs = [threads.submit(job) for job in (erase_in_turn, make_copies, take_turns)]
         try:
-            fault(cluster, client, erased[0] if target == "user" else partition_key("default.0"))
+            fault(cluster, client, erased[0])
         finally:
             is_over.set()
         for job in jobs:

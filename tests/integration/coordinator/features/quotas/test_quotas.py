@@ -23,10 +23,10 @@ from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import LEDGER_KEY
-from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address
+from tests.support.owners import spread_users
 from tests.support.waiting import WAIT_S, wait_until
 
 
@@ -38,7 +38,6 @@ def running(directory: Path, size: int) -> Iterator[LocalCluster]:
         return replace(
             config,
             placement=replace(config.placement, shards=1, replicas=size),
-            tasks=replace(config.tasks, pools=(PoolSettings("provider", partitions=2),)),
             workers=(replace(config.workers[0], app="tests.support.apps.quota:app"), *config.workers[1:]),
         )
 
@@ -152,13 +151,12 @@ def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: 
         client.quotas.set(scope, reset=True)
 
 
-def test_a_provider_throttle_reaches_every_partition(client: ClusterClient) -> None:
+def test_a_provider_throttle_reaches_every_owner(client: ClusterClient) -> None:
     """After one 429, no user's task in that pool starts."""
     first = client.tasks.submit("rate_limited")
     wait_until(lambda: any(each.error for each in first.get().attempts), "throttled")
     client.tasks.submit("work").result(WAIT_S)
-    tasks = [client.tasks.submit("rate_limited", user=f"user{n}").get() for n in range(8)]
-    assert {task.id.split(".")[1] for task in tasks} == {"0", "1"}
+    tasks = [client.tasks.submit("rate_limited", user=user).get() for user in spread_users(client, 4)]
     assert {task.waiting_reason for task in tasks} == {"pool provider is throttled by a provider"}
 
 

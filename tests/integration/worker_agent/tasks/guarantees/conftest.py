@@ -20,13 +20,14 @@ POOLS = (
     PoolSettings("reserved", reserved_slots=1),
     PoolSettings("paced", background_per_s=0.01),
     PoolSettings("small", waiting_max=20),
+    PoolSettings("ejecting", "round_robin", slow_start_s=0),
 )
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
-    """Make w1 and w2 hold the shards. w3 serves every pool, and w4 only `default` and `wide`."""
+    """Make w1 and w2 hold the shards. w3 serves every pool, and w4 only `default`, `wide` and `ejecting`."""
     w1, w2, w3, w4 = config.workers
-    instances = replace(w3, stateless=True), replace(w4, stateless=True, pools=("default", "wide"))
+    instances = replace(w3, stateless=True), replace(w4, stateless=True, pools=("default", "wide", "ejecting"))
     return replace(
         config,
         worker=replace(config.worker, app=""),

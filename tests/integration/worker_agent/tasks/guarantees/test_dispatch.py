@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskHandle, TaskRequest
+from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import Gate
 from tests.support.owners import spread_users
 from tests.support.waiting import WAIT_S, wait_until
@@ -43,6 +44,18 @@ def test_p0_gets_the_next_slot_despite_a_backlog_on_every_owner(client: ClusterC
     finish(gate, handles)
 
 
+def test_p0_gets_the_next_slot_of_whichever_instance_frees_one(client: ClusterClient, gate: Gate) -> None:
+    """The six tasks that start first fill both instances, and finish one at a time."""
+    handles = [gate.submit("wide", user, user=user, priority="P6") for user in spread_users(client, 8)]
+    for finishing, user in zip(gate.wait_count(6), spread_users(client, 3), strict=True):
+        handles.append(gate.submit("wide", user, user=user, priority="P0"))
+        wait_ready(client, "wide", 11)
+        before = gate.started()
+        gate.open(finishing)
+        assert gate.wait_count(len(before) + 1)[len(before) :] == [user]
+    finish(gate, handles)
+
+
 def test_a_class_past_its_sla_gets_a_share_but_not_from_p0(client: ClusterClient, gate: Gate) -> None:
     handles = [gate.start("single", "first"), gate.submit("single", "late", user="ann", priority="P2")]
     handles += [gate.submit("single", label, user="ann", priority=label) for label in ["P1"] * 40 + ["P0"] * 12]
@@ -72,6 +85,19 @@ def test_users_with_one_task_do_not_wait_for_a_user_with_thousands(client: Clust
         assert numbers == list(range(len(numbers)))
     finally:
         client.users.erase(busy)
+
+
+def test_slots_are_divided_among_users_and_not_among_owners(client: ClusterClient, gate: Gate) -> None:
+    """A user who is alone on one owner expects 12 of 96 turns beside seven on the other, and not 48."""
+    alone, *others = spread_users(client, 7)
+    gate.start("single", "first")
+    requests = [
+        TaskRequest(name="single", arguments=gate.arguments(user), user=user) for user in [alone] * 3 + others[::2]
+    ]
+    handles = [each for each in client.tasks.submit_many(requests * 16) if isinstance(each, TaskHandle)]
+    wait_ready(client, "single", 160)
+    finish(gate, handles)
+    assert 1 <= gate.started()[1:97].count(alone) <= 30
 
 
 @pytest.mark.parametrize("owners", [1, 2])
@@ -155,3 +181,20 @@ def test_a_batch_has_the_tasks_of_every_owner_and_fails_only_the_bad_item(client
     with pytest.raises(TaskFailed, match="bad item"):
         handles.pop("bad").result(WAIT_S)
     assert [each.result(WAIT_S) for each in handles.values()] == [labels] * 3
+
+
+def test_every_owner_ejects_an_instance_that_fails_the_tasks_of_one(
+    cluster: LocalCluster, client: ClusterClient
+) -> None:
+    """The instances take turns, so four tasks in a row on one show that the other is ejected."""
+    ann, bob = spread_users(client)
+    healthy, failing = (cluster.process(each).process_id for each in ("w3", "w4"))
+
+    def places(user: str) -> set[int]:
+        return {client.tasks.submit("place", user=user).result(WAIT_S) for _ in range(4)}
+
+    assert places(bob) == {healthy, failing}
+    states = [client.tasks.submit("place", {"failing_pid": failing}, user=ann).wait(WAIT_S).state for _ in range(14)]
+    assert states.count("failed") == 5
+    wait_until(lambda: places(bob) == {healthy}, "the other owner ejects it")
+    client.users.erase(ann)

@@ -1,10 +1,13 @@
-"""What callers see when an owner, an instance or a gateway is killed."""
+"""What callers see when an owner, an instance or a gateway is killed, or when a shard gets another owner."""
 
 import json
-from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import chain, islice
+from threading import Event
 from typing import Any
 
 import pytest
@@ -15,6 +18,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import Gate, history, wait_suspended
 from tests.support.app_cluster import wait_for_instances
 from tests.support.cluster import unique_name
+from tests.support.faults.freezing import frozen
 from tests.support.gateway import gateway_address
 from tests.support.owners import owner_of, spread_users
 from tests.support.waiting import WAIT_S, wait_until
@@ -78,6 +82,82 @@ def test_tasks_in_every_state_survive_the_death_of_each_shard_worker(
     assert [history(client, user) for user in (sleeper, delayer, planner)] == [["woke"], ["timer"], ["timer"]]
 
 
+def wait_new_owner(client: ClusterClient, user: str, old: str) -> None:
+    wait_until(lambda: owner_of(client, user) not in ("", old), f"{user} has another owner")
+
+
+@contextmanager
+def kill(cluster: LocalCluster, client: ClusterClient, user: str) -> Iterator[None]:
+    cluster.kill(owner := owner_of(client, user))
+    wait_new_owner(client, user, owner)
+    yield
+
+
+@contextmanager
+def freeze(cluster: LocalCluster, client: ClusterClient, user: str) -> Iterator[None]:
+    with frozen(cluster.process(owner := owner_of(client, user)).process_id or 0):
+        wait_new_owner(client, user, owner)
+        yield
+
+
+@contextmanager
+def move(cluster: LocalCluster, client: ClusterClient, user: str) -> Iterator[None]:
+    """Replace both shard workers for good, so this must be the module's last fault."""
+    for spare in ("w5", "w6"):
+        cluster.add_worker(spare)
+    cluster.wait_ready()
+    for worker in ("w1", "w2"):
+        client.nodes.drain(worker)
+    wait_until(lambda: owner_of(client, user) in ("w5", "w6"), "the shard has moved")
+    yield
+
+
+@contextmanager
+def split(cluster: LocalCluster, client: ClusterClient, user: str) -> Iterator[None]:
+    parent = client.shards.locate([user]).locations[0].shard_id
+    wait_until(lambda: client.shards.split(parent), "the split is accepted")
+    wait_until(lambda: client.shards.locate([user]).locations[0].shard_id != parent, "the shard is split")
+    yield
+
+
+Fault = Callable[[LocalCluster, ClusterClient, str], AbstractContextManager[None]]
+
+
+@pytest.mark.parametrize("fault", [kill, freeze])
+def test_signals_keep_their_order_through_a_failover(
+    cluster: LocalCluster, client: ClusterClient, fault: Fault
+) -> None:
+    """Each is sent once the previous one has been acknowledged, before, during and after the failover."""
+    recover(cluster)
+    task, sent, is_over = client.tasks.submit("listen", user=(user := unique_name("ann"))), list[int](), Event()
+
+    def send(value: int | None) -> bool:
+        task.signal("item", value, idempotency_key=str(value))
+        return True
+
+    def keep_sending() -> None:
+        while not is_over.is_set():
+            wait_until(partial(send, len(sent)), "the signal is acknowledged")
+            sent.append(len(sent))
+
+    def wait_for_more() -> None:
+        count = len(sent) + 5
+        wait_until(lambda: len(sent) >= count or sender.done(), "more signals are acknowledged")
+
+    with ThreadPoolExecutor() as threads:
+        sender = threads.submit(keep_sending)
+        try:
+            wait_for_more()
+            with fault(cluster, client, user):
+                wait_for_more()
+            wait_for_more()
+        finally:
+            is_over.set()
+    sender.result()
+    wait_until(partial(send, None), "the last signal is acknowledged")
+    assert task.result(WAIT_S) == sent
+
+
 def read_events(urls: Iterable[str], token: str) -> Iterator[tuple[str, str, Any]]:
     """Yield the kind, id and data of a task's events. If the stream ends early, continue at the next URL."""
     headers = {"Authorization": f"Bearer {token}"}
@@ -115,11 +195,14 @@ def kept_values(stream: Iterable[Any]) -> list[Any]:
     return [value for position, value in enumerate(values) if position not in void]
 
 
-@pytest.mark.parametrize("victim", ["instance", "owner", "gateway"])
+@pytest.mark.parametrize("victims", ["instance", "owner", "gateway", "owner instance", "owner instance gateway"])
 def test_a_connected_reader_ends_with_the_stored_output(
-    cluster: LocalCluster, client: ClusterClient, gate: Gate, victim: str
+    cluster: LocalCluster, client: ClusterClient, gate: Gate, victims: str
 ) -> None:
-    """A client and an HTTP caller read while the handler streams. Only the loss of the instance restarts its step."""
+    """A client and an HTTP caller read while the handler streams. Only the loss of the instance restarts its step.
+
+    If the owner dies with it, output that they have seen is lost. Without its gateway, the caller resumes there.
+    """
     recover(cluster)
     task = client.tasks.submit("speak", {"gate": gate.path}, user=(user := unique_name("ann")))
     instance = wait_until(lambda: task.get().attempts, "the task starts")[0].instance_id
@@ -128,13 +211,38 @@ def test_a_connected_reader_ends_with_the_stored_output(
     events = read_events(urls, client.tokens.create(user))
     with closing(task.stream(WAIT_S)) as stream:
         first_values, first_events = list(islice(stream, 4)), list(islice(events, 4))
-        cluster.kill({"instance": instance, "owner": owner_of(client, user), "gateway": gateway}[victim])
-        if victim == "instance":  # Otherwise a handler that outlives its worker could finish the step.
+        workers = {"instance": instance, "owner": owner_of(client, user), "gateway": gateway}
+        for victim in victims.split():
+            cluster.kill(workers[victim])
+        if "gateway" in victims and "instance" in victims:
+            recover(cluster)
+            urls[1] = f"http://{gateway_address(cluster, instance)}/v1/tasks/{task.id}/events"
+        if "instance" in victims:  # Otherwise a handler that outlives its worker could finish the step.
             wait_until(lambda: len(task.get().attempts) > 1, "the task is retried")
         gate.open("speak")
         values = kept_values(chain(first_values, stream))
-    attempt = 2 if victim == "instance" else 1
+    attempt = 2 if "instance" in victims else 1
     stored = list(task.stream(WAIT_S))
     assert stored == ["start", *(f"{attempt}:{number}" for number in range(task.result(WAIT_S))), "end"]
     assert values == stored
     assert kept_events(chain(first_events, events)) == stored
+
+
+@pytest.mark.parametrize("fault", [freeze, split, move])
+def test_a_new_owner_does_not_restart_a_streaming_task(
+    cluster: LocalCluster, client: ClusterClient, gate: Gate, fault: Fault
+) -> None:
+    """Its readers get every value once, without a retraction. The end does not wait for a frozen owner to return."""
+    recover(cluster)
+    task = client.tasks.submit("speak", {"gate": gate.path}, user=(user := unique_name("ann")))
+    url = f"http://{gateway_address(cluster, 'w3')}/v1/tasks/{task.id}/events"
+    events = read_events([url], client.tokens.create(user))
+    with closing(task.stream(WAIT_S)) as stream:
+        values, seen = list(islice(stream, 4)), list(islice(events, 4))
+        with fault(cluster, client, user):
+            gate.open("speak")
+            values += stream
+            seen += events
+    assert values == ["start", *(f"1:{number}" for number in range(task.result(WAIT_S))), "end"]
+    assert [data for _, _, data in seen[:-1]] == values == list(task.stream(WAIT_S))
+    assert len(task.get().attempts) == 1

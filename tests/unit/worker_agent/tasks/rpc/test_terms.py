@@ -9,7 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from tests.support.drivers.owner import CATALOG, POOL
-from worker_agent.tasks.rpc.terms import confine_address, confine_frame
+from worker_agent.tasks.rpc.terms import confine_hello, confine_frame
 
 TERMS = WorkerTerms(pools=[POOL])
 
@@ -17,7 +17,7 @@ TERMS = WorkerTerms(pools=[POOL])
 @pytest.mark.parametrize(("peer", "probed"), [("ipv4:10.0.0.9:4000", "10.0.0.9:22"), ("ipv6:%5B::1%5D:4", "[::1]:22")])
 def test_it_cannot_have_another_host_probed(peer: str, probed: str) -> None:
     """Only the port is its own choice."""
-    confine_address(hello := InstanceHello(address="vault.internal:22"), TERMS, peer)
+    confine_hello(hello := InstanceHello(address="vault.internal:22"), TERMS, peer)
     assert hello.address == probed
 
 
@@ -33,7 +33,6 @@ def test_it_cannot_attract_more_tasks() -> None:
     "fields",
     [
         {"offers": [{"pool": "other"}]},
-        {"offers": [{"pool": POOL, "status": {"cpu_percent": math.nan}}]},
         {"pauses": {POOL: math.inf}},
         {"messages": [{"report": {"wait": {"until_unix_ms": 1 << 62}}}]},
         {"messages": [{"write": {"result": {"retry_after_s": math.nan}}}]},
