@@ -325,8 +325,10 @@ class Pool:
                 new.users = float(f"{sum(lane.weight for lane in urgent):.2g}")
                 new.tasks = min(sum(lane.size for lane in urgent) + len(offer.unsent), offer.status.slots)
                 new.is_overdue = any(lane.is_overdue(now_ms) for lane in waiting)
-            elif old.priority and offer.unsent:  # These may be using a grant.
-                new.priority, new.users, new.tasks = old.priority, old.users, min(old.tasks, len(offer.unsent))
+            # These may be using grants, which the instance would take back from a less urgent demand.
+            if old.priority and offer.unsent and not 0 < new.priority <= old.priority:
+                if count := sum(not new.priority or each.entry.priority <= old.priority for each in offer.unsent):
+                    new.priority, new.users, new.tasks = old.priority, old.users, min(old.tasks, count)
             if new != old or (new.priority and now_s >= offer.announced_s + RECHECK_S):
                 offer.demand, offer.announced_s = new, now_s
                 offer.instance.announce(new)
