@@ -1982,6 +1982,9 @@ class Task(Record, proto="task.Task"):
     """The sum of TaskAttempt.tokens, including the attempts that are no longer kept."""
     output_tokens: float = 0.0
     """The same for TaskAttempt.output_tokens."""
+    last_signal_id: str = ""
+    """The id of the last signal that it has consumed, which tells one wait from the next. Not stored, and not in
+    lists."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from coordinator.api.v1.blob_pb2 import BlobChunk, BlobHead, BlobHolder, BlobUsage
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, ScanResponse, WriteRequest
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import (
     CorruptData,
@@ -29,8 +30,10 @@ from coordinator.common.model.errors import (
     PayloadTooLarge,
     RefusalReason,
     Refused,
+    UserErased,
     VersionConflict,
 )
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.features.blobs import layout
 from coordinator.features.blobs.layout import CHUNK, HEAD, HOLDER, PART, TRASH, USAGE
 from coordinator.features.blobs.reference import Reference
@@ -95,7 +98,9 @@ class BlobRows:
         async def change(edit: _Edit) -> bool:
             head = edit.head
             if size_bytes is not None and not (edit.is_live and _size(head) == size_bytes):
-                raise _missing(blob_id)
+                row = (await self.read(owner, [GENERATION_KEY])).get(GENERATION_KEY, Item())
+                is_erased = generation is not None and generation < UserGeneration.FromString(row.value).number
+                raise UserErased.of(owner) if is_erased else _missing(blob_id)
             if head.is_deleted:
                 raise Overloaded(f"an earlier copy of blob {blob_id} is being deleted; try again later")
             if not edit.head_version:

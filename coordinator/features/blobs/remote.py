@@ -48,9 +48,13 @@ class RemoteBlobs:
         request = blob_pb2.OpenBlobRequest(id=blob_id, holder=holder, generation=generation)
         return bool((await self.call("OpenBlob", request)).is_complete)
 
-    async def hold(self, reference: Reference, holder: blob_pb2.BlobHolder | None = None) -> None:
+    async def hold(
+        self, reference: Reference, holder: blob_pb2.BlobHolder | None = None, generation: int | None = None
+    ) -> None:
         """Keep a complete blob for a task, or else for another `blobs.grace_s`. Raises Refused if it does not exist."""
-        request = blob_pb2.OpenBlobRequest(id=reference.id, holder=holder, size_bytes=reference.size_bytes)
+        request = blob_pb2.OpenBlobRequest(
+            id=reference.id, holder=holder, size_bytes=reference.size_bytes, generation=generation
+        )
         await self.call("OpenBlob", request)
 
     async def write_part(self, blob_id: str, index: int, data: bytes) -> None:

@@ -65,6 +65,8 @@ def describe(home: Home, row: TaskRow, task_id: str) -> Task:
     """Return a task's whole record under an id, with why it is waiting."""
     task = _explain(home.owner, row)
     task.id, task.arguments = task_id, "" if task.next_task_id else home.arguments(row)
+    if row.signal_ids:
+        task.last_signal_id = row.signal_ids[-1]
     if task.taker_id:
         task.result = result_of(home, row.task)
     return task

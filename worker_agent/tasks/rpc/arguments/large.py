@@ -41,7 +41,7 @@ class LargeArguments:
         store, (before, reference, after) = self._blobs_of(submission.user), found
         try:
             # First, so that a shard that is down fails here and not while the others wait for their turn.
-            await store.hold(reference)
+            await store.hold(reference, generation=submission.generation if submission.HasField("generation") else None)
             async with self._turns.hold(submission.user):
                 parts: list[bytes] = []
                 for start in range(0, reference.parts, WINDOW):
