@@ -111,6 +111,8 @@ class Holder:
         self._suspect_s = min(suspect_s, lease_s)
         self._start = start
         self._has_changed_loads = False
+        self._denied_s = -math.inf
+        """When it last told an owner that it does not hold an attempt. That one's assignment may still be on its way."""
 
     @property
     def is_busy(self) -> bool:
@@ -224,6 +226,7 @@ class Holder:
                 if kind == "assignment":
                     self._on_assignment(stream, message, frame.heard_s, now_s)
                 elif kind == "reclaim":
+                    self._denied_s = now_s
                     _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_unknown=True))
             elif kind == "revocation":
                 self._revoke(held, message.revocation)
@@ -255,6 +258,7 @@ class Holder:
         assignment = message.assignment
         stream.assignments[assignment.pool] += 1
         if self.pools[assignment.pool].accept(stream, assignment.priority, assignment.user, now_s):
+            confirmed_s = confirmed_s if confirmed_s > self._denied_s else -math.inf
             held = Held(message.attempt_id, assignment, confirmed_s, now_s)
             self.held[held.id] = stream.held[held.id] = held
             held.stream, held.listener = stream, self._start(held)
