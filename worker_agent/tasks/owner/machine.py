@@ -159,7 +159,6 @@ class Owner:
     ) -> Iterator[None]:
         if home.generation.is_erasing:
             return
-        self._count_totals(home, 1)
         retention.set_stored_bytes(home, home.read(lambda reader: journal_bytes(reader, home.name)))
         serial: list[tuple[int, str, bool, LiveTask]] = []
         after, now_ms = "", self.clock.wall_ms()
@@ -203,7 +202,7 @@ class Owner:
                 self.context.overlay.drop(write)
         for home in self.homes.values():
             self._count_totals(home, -1)
-            for follower in {each for group in home.followers.values() for each in group}:
+            for follower in [each for group in home.followers.values() for each in group]:
                 follower.abandon()
         # These have reference cycles, and a quiet worker can go for days without a full collection.
         for home in self.homes.values():
@@ -218,7 +217,7 @@ class Owner:
         was_erasing, home.generation = home.generation.is_erasing, generation
         if was_erasing:
             return
-        for follower in {each for group in home.followers.values() for each in group}:
+        for follower in [each for group in home.followers.values() for each in group]:
             follower.end_erased()
         for entry in [each for each in self.entries.values() if each.home is home]:
             if entry.attempt:
@@ -231,7 +230,7 @@ class Owner:
         self._rows.clear()
 
     def _count_totals(self, home: Home, sign: int) -> None:
-        for key, count in home.totals.counts.items() if not home.generation.is_erasing else ():
+        for key, count in home.totals.counts.items():
             self.dispatcher.pool(key.partition(" ")[0])
             self.dispatcher.resting[key] += sign * count
 
@@ -245,6 +244,7 @@ class Owner:
             (home := Home(name, self)).load()
             self.homes[name] = home
             self._homes_at.setdefault(home.hash, []).append(home)
+            self._count_totals(home, 1)
         return home
 
     def drop_home(self, home: Home) -> None:
@@ -681,7 +681,7 @@ class Owner:
         if task.caller_id and model.task_hash(task.caller_id) == home.hash:
             watchers.append(task.caller_id)
         for watcher in watchers:
-            for awaited_id in {item_id, task.id}:
+            for awaited_id in dict.fromkeys((item_id, task.id)):
                 letters.post(home, Letter(wake=watcher, sender_id=awaited_id))
         if task.schedule:
             self.touch_schedule(home, task.schedule)

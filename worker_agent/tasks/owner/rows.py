@@ -130,6 +130,8 @@ class Home:
         """Read what is kept in memory."""
         for item in self.read(lambda reader: reader.get(self.name, [TOTALS, GENERATION_KEY])):
             (self.totals if item.key == TOTALS else self.generation).ParseFromString(item.value)
+        if self.generation.is_erasing:
+            self.totals.Clear()
 
     # Reading
 
