@@ -1,0 +1,155 @@
+"""Run the owners of tasks and the slot protocol through failovers, moves, splits, merges, freezes and lost messages.
+
+tasks/oracle.py has the invariants.
+
+    SIM_SEED=4711 tools/test tests/sim/test_task_faults.py -k test_seed    replay one seed
+    tools/test --tests -m campaign tests/sim/test_task_faults.py           all seeds, and SIM_SEEDS more
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P2 as P2
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as P6
+from coordinator.common.model.keys import key_hash
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, replay, run_campaign
+from tests.sim.tasks.scripts import POOL, Script
+from tests.sim.tasks.world import World
+from worker_agent.tasks.owner.node import STALLED_S
+
+LOG_LINES_SHOWN = 40
+SLOTS = 6
+"""Of both instances."""
+
+
+def run_seed(seed: int) -> World:
+    world = World(seed)
+    try:
+        with world.running():
+            world.play()
+    except Exception as error:
+        lines = [f"seed {seed} at {world.now_s:.4f} s: {error!r}", *world.log[-LOG_LINES_SHOWN:]]
+        raise SeedFailed("\n".join([*lines, replay(seed, "tests/sim/test_task_faults.py")])) from error
+    return world
+
+
+def fingerprint(seed: int) -> str:
+    return digest(run_seed(seed).log)
+
+
+@pytest.mark.parametrize("seed", of_the_suite())
+def test_seed(seed: int) -> None:
+    """Under random faults every task ends once, with exactly its changes, steps, signals, children and output."""
+    run_seed(seed)
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(3600)
+def test_campaign(capsys: pytest.CaptureFixture[str]) -> None:
+    """Further seeds pass too."""
+    run_campaign(run_seed, 500, capsys)
+
+
+@pytest.mark.full
+def test_simulation_is_deterministic() -> None:
+    """A seed runs identically in two processes with different hash seeds."""
+    assert_decides_everything(1, fingerprint)
+
+
+# Slots
+
+
+@pytest.fixture
+def world() -> Iterator[World]:
+    with World(0, outputs_per_step=1).running() as made:
+        made.run_for(0.1)
+        yield made
+
+
+def users_of(world: World, worker: str, count: int = 1) -> list[str]:
+    return [name for name in map("u{}".format, range(200)) if world.worker_at(key_hash(name)).id == worker][:count]
+
+
+def submit(world: World, user: str, count: int = 1, priority: int = P2, step_s: float = 1) -> list[Script]:
+    """Submit tasks whose lengths differ, so that slots come free one at a time."""
+    lengths_s = [step_s * world.rng.uniform(0.5, 1.5) for _ in range(count)]
+    scripts = [world.scripts.add("work", user, ("step", each), priority=priority) for each in lengths_s]
+    for script in scripts:
+        world.start(world.submit, script)
+    return scripts
+
+
+def busy_share(world: World, duration_s: float) -> float:
+    """Run for a time, and return the mean share of the slots that were in use."""
+    samples = []
+    for _ in range(round(duration_s / 0.02)):
+        world.run_for(0.02)
+        samples.append(sum(each.holder.pools[POOL].busy for each in world.instances.values()))
+    return sum(samples) / len(samples) / SLOTS
+
+
+def test_an_urgent_task_gets_the_next_free_slot(world: World) -> None:
+    """With a full pool and a backlog of P6 on every worker, only a slot that was already given away goes elsewhere."""
+    for worker in world.workers:
+        submit(world, *users_of(world, worker), count=30, priority=P6)
+    for worker in [*world.workers] * 2:
+        world.run_for(1.5)
+        (urgent,) = submit(world, users_of(world, worker, 2)[1], priority=P0)
+        world.run_for(0.03)  # For its demand to reach the instances, and for earlier grants to be used.
+        started = len(world.starts)
+        world.run_for(1.6)
+        assert urgent in world.starts[: started + 1]
+
+
+@pytest.mark.parametrize("worker", ["w0", "w1"])
+def test_users_with_one_task_are_served_beside_one_with_a_thousand(world: World, worker: str) -> None:
+    """Ten users share the slots evenly with the large one, whether or not they have the same owner."""
+    large, *_ = users_of(world, "w0")
+    submit(world, large, count=1000)
+    world.run_for(1)
+    small = [script for user in users_of(world, worker, 11)[1:] for script in submit(world, user)]
+    world.run_for(0.03)
+    started = len(world.starts)
+    world.run_for(5)
+    assert all(script in world.starts[: started + 20] for script in small)
+    assert large in {each.user for each in world.starts[started : started + 20]}
+
+
+def test_slots_are_divided_by_users_and_not_by_workers(world: World) -> None:
+    """A user who is alone on a worker gets about as many slots as each of five on another."""
+    alone, *_ = users = [*users_of(world, "w0"), *users_of(world, "w1", 5)]
+    for user in users:
+        submit(world, user, count=80, step_s=0.3)
+    world.run_for(12)
+    starts = Counter(each.user for each in world.starts)
+    assert 0.6 < starts[alone] * len(users) / starts.total() < 1.5
+
+
+@pytest.mark.parametrize("fault", ["none", "frozen worker", "stalled shard"])
+def test_no_slot_stays_idle_while_a_task_is_ready(world: World, fault: str) -> None:
+    """A dispatcher that cannot use the slots for its more urgent tasks soon stops keeping them."""
+    submit(world, *users_of(world, "w0"), count=100)
+    submit(world, *users_of(world, "w1"), count=100, priority=P0)
+    world.run_for(1)
+    if fault == "frozen worker":
+        world.workers["w1"].frozen_until_s = 100
+    elif fault == "stalled shard":
+        world.shards[1].stalled_until_s = 100
+    world.run_for(world.config.tasks.lease_s + STALLED_S + 0.5)  # Its running tasks keep their slots for a lease.
+    assert busy_share(world, 5) > 0.95
+
+
+def test_reserved_slots_are_kept_for_urgent_tasks() -> None:
+    """The backlogs of all workers together leave the reserved slots free, and P0 tasks start in them at once."""
+    with World(0, reserved_slots=2).running() as world:
+        for worker in world.workers:
+            submit(world, *users_of(world, worker), count=20)
+        assert 0.6 < busy_share(world, 5) <= (SLOTS - 2) / SLOTS
+        urgent = submit(world, *users_of(world, "w2"), count=2, priority=P0)
+        world.run_for(0.05)
+        assert all(script in world.starts for script in urgent)
