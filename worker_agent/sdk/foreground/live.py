@@ -3,67 +3,90 @@
 from __future__ import annotations
 
 import json
+from copy import copy
 from dataclasses import replace
+from functools import cached_property
 
+from coordinator.api.v1.dispatch_pb2 import AttemptWrite
+from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskCancelled
-from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.waits import new_signal
 from worker_agent.sdk.app import App
-from worker_agent.sdk.runtime import Changes, Invocation, JournalEntry, Wait, Wakeup
-from worker_agent.sdk.testing import AppTester, _MemoryRuntime, _Task
+from worker_agent.sdk.in_memory.attempt import MemoryAttempt
+from worker_agent.sdk.in_memory.cluster import MemoryCluster
+from worker_agent.sdk.runtime import Changes, JournalEntry, Response, Result, RuntimeRequest, SendSignal
+from worker_agent.sdk.testing import AppTester
 
 
 async def run_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter) -> None:
     """Run one attempt between the app's hooks, and print its reply. Raises the handler's exception."""
     async with _Foreground(app, config, printer) as tester:
         printer.finish(await tester.run(job.name, job.arguments, user=job.user))
-        for task_id, (name, *_) in tester.children.items():
-            if task_id not in tester._child_runs:
-                printer.note(f"child task {name} was not run, because nothing awaited it")
+        for child in tester._cluster.unawaited.values():
+            printer.note(f"child task {child.name} was not run, because nothing awaited it")
 
 
-class _Foreground(AppTester):
-    """Starts nothing in the background. Skipping a day's wait would otherwise pay for 48 heartbeats."""
+class _Cluster(MemoryCluster):
+    """Holds each child back until it is awaited."""
 
-    def __init__(self, app: App, config: ClusterConfig, printer: ReplyPrinter) -> None:
-        super().__init__(app, config, replay=False)  # A replay would reach each breakpoint twice.
-        self.printer = printer
+    @cached_property
+    def unawaited(self) -> dict[str, TaskSubmission]:
+        return {}
 
-    def _new_runtime(self, invocation: Invocation, task: _Task, item_id: str) -> _MemoryRuntime:
-        return _Runtime(self, invocation, task, item_id)
-
-    def _start_child(self, task_id: str) -> None:
-        pass
-
-    def _apply(self, user: str, changes: Changes) -> None:
-        for name in filter(changes.schedules.get, changes.schedules):
-            self.printer.note(f"schedule {name} would run in a cluster")
-        super()._apply(user, replace(changes, schedules={}))
+    async def check_arguments(self, submission: TaskSubmission) -> None:
+        await super().check_arguments(submission)
+        if not submission.is_check or submission.delay_s:  # A delayed child is checked first, and then committed.
+            submission.is_check = False
+            self.unawaited[submission.id] = copy(submission)
+            submission.is_check = True
 
 
-class _Runtime(_MemoryRuntime):
+class _Attempt(MemoryAttempt):
     tester: _Foreground
+    cluster: _Cluster
 
-    def _append(self, entry: JournalEntry) -> None:
-        super()._append(entry)
+    async def _serve(self, request: RuntimeRequest) -> Response:
+        cluster = self.cluster
+        if isinstance(request, Result | SendSignal) and (child := cluster.unawaited.pop(request.task_id, None)):
+            cluster.driver.apply(cluster.owner.accept, child)
+        return await super()._serve(request)
+
+    async def _commit_write(self, changes: Changes, entries: list[JournalEntry]) -> AttemptWrite:
+        for name in filter(changes.schedules.get, changes.schedules):
+            self.tester.printer.note(f"schedule {name} would run in a cluster")
+        return await super()._commit_write(replace(changes, schedules={}, children={}), entries)
+
+    def _note(self, entry: JournalEntry) -> None:
+        super()._note(entry)
         if entry.kind == "output":
             self.tester.printer.show(json.loads(entry.value))
         elif entry.kind == "retraction":
             self.tester.printer.retract()
 
-    async def _wait(self, request: Wait) -> Wakeup:
-        tester = self.tester
-        if request.activity != "running" and not tester._clock._wakeup(self.item_id, request):
-            for name in request.signals:
-                try:
-                    value = tester.printer.ask(self.invocation.name, name)
-                except EOFError:
-                    self.stop(error := TaskCancelled(f"the input ended while the task was waiting for {name}"))
-                    raise error from None
-                if value:
-                    tester._signal(self.item_id, new_signal(name, json.loads(value)), Scope())
-                    break
-        return await super()._wait(request)
+    def _on_pause(self) -> None:
+        super()._on_pause()
+        cluster, wait = self.cluster, self.pause.current_wait()
+        for name in wait.signals if wait and self.pause.is_idle else ():
+            try:
+                value = self.tester.printer.ask(self.invocation.name, name)
+            except EOFError:
+                self.fail(TaskCancelled(f"the input ended while the task was waiting for {name}"))
+                return
+            if value:
+                signal = new_signal(name, json.loads(value))
+                cluster.driver.apply(cluster.owner.signal, *cluster.find(self.invocation.task_id), signal)
+                return
+
+
+class _Foreground(AppTester):
+    """Starts nothing in the background. Skipping a day's wait would otherwise pay for 48 heartbeats."""
+
+    _cluster_type, _attempt_type = _Cluster, _Attempt
+    _cluster: _Cluster
+
+    def __init__(self, app: App, config: ClusterConfig, printer: ReplyPrinter) -> None:
+        super().__init__(app, config, replay=False)  # A replay would reach each breakpoint twice.
+        self.printer = printer

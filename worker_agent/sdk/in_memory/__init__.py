@@ -1,1 +1,1 @@
-"""What `AppTester` uses in place of a cluster."""
+"""What `AppTester` runs on: the cluster's own task code, with memory for a disk and a virtual clock."""

@@ -17,8 +17,6 @@ class MemoryBlobs:
 
     def __init__(self) -> None:
         self.named: defaultdict[str, dict[str, bytes]] = defaultdict(dict)
-        self.workspaces: dict[str, str | None] = {}
-        """The value of `WORKSPACE_KEY`, by user."""
         self._parts: dict[tuple[str, int], bytes] = {}
         self._complete: set[str] = set()
 
@@ -57,11 +55,6 @@ class MemoryBlobs:
                 return request.respond(({name: len(data) for name, data in named if name.startswith(prefix)}, ""))
             case _:
                 assert_never(request)
-
-    async def read_name(self, user: str, key: str) -> str | None:
-        """Return the value of a named blob's state key."""
-        data = self.named[user].get(key.removeprefix(NAME_PREFIX))
-        return None if data is None else str(await transfer.upload(self, data))
 
     def write_name(self, user: str, key: str, stored: str | None) -> None:
         """Commit a change of a named blob's state key."""

@@ -1,72 +1,100 @@
-"""The user state of `AppTester`: values and logs in a dictionary."""
+"""Show the users' state in the shard as dictionaries that a test may change.
+
+Nothing reports a change to a dictionary. So a key is compared with its last stored value before a handler reads or
+commits it, and a difference is stored like the write of any other client.
+"""
 
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable
-from copy import copy
-from typing import Any
+from typing import Any, cast
 
+from coordinator.api.v1.blob_pb2 import BlobHead
+from coordinator.api.v1.state_pb2 import LogChange, LogRange, Mutation, WriteRequest
+from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.keys import SYSTEM_PREFIX
-from coordinator.common.model.logs import PAGE_ENTRIES_MAX, holds_log, holds_value
-from worker_agent.sdk.runtime import Changes, ReadLog
+from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
+from coordinator.features.blobs import transfer
+from coordinator.features.blobs.layout import HEAD
+from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
+from worker_agent.sdk.in_memory.blobs import MemoryBlobs
+from worker_agent.sdk.in_memory.shard import MemoryShard
+from worker_agent.state import logs, writes
+from worker_agent.storage.interface import Reader
 
 
 class Log(list[Any]):
     """A log in `AppTester.state`, which equals the list of its entries."""
 
-    def __init__(self, entries: Iterable[Any] = (), first: int = 0) -> None:
-        super().__init__(entries)
-        self.first = first
-        """The position of the oldest entry."""
 
+class StateView:
+    """The values, logs and named blobs of all users."""
 
-def read_value(state: dict[str, Any], key: str) -> str | None:
-    """Answer a `ReadState`."""
-    if isinstance(state.get(key), Log):
-        raise holds_log(key)
-    # The text that a handler would have written, because a replay compares the two.
-    return json.dumps(state[key], ensure_ascii=False, separators=(",", ":")) if key in state else None
+    def __init__(self, shard: MemoryShard, blobs: MemoryBlobs, settings: StateSettings) -> None:
+        self.values: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        self._shard = shard
+        self._reader = cast(Reader, shard)
+        self._blobs = blobs
+        self._settings = settings
+        self._stored: defaultdict[str, dict[str, object]] = defaultdict(dict)
 
-
-def read_log(state: dict[str, Any], request: ReadLog, reads: dict[str, Any]) -> str | None:
-    """Answer a `ReadLog` from the log as the attempt first saw it, which is kept in `reads`."""
-    if (name := f"{SYSTEM_PREFIX}log/{request.key}") not in reads:
-        if reads.get(request.key) is not None or not isinstance(found := state.get(request.key, Log()), Log):
-            if request.key not in reads:
-                reads[request.key] = read_value(state, request.key)
+    def _encode(self, user: str, key: str) -> str | bytes | list[bytes] | None:
+        if key.startswith(NAME_PREFIX):
+            return self._blobs.named[user].get(key.removeprefix(NAME_PREFIX))
+        if key not in (values := self.values[user]):
             return None
-        reads[name] = copy(found)
-    log = reads[name]
-    end = log.first + len(log)
-    start = min(end, max(log.first, request.start if request.last is None else end - request.last))
-    values = log[start - log.first : start - log.first + min(request.limit, PAGE_ENTRIES_MAX)]
-    return json.dumps([log.first, end, start, list(map(json.dumps, values))])
+        return [_text(each).encode() for each in values[key]] if isinstance(values[key], Log) else _text(values[key])
+
+    async def store(self, user: str, keys: Iterable[str] | None = None) -> None:
+        """Store what the test has changed in some keys, or in all."""
+        for key in {*self.values[user], *self._stored[user]} if keys is None else keys:
+            if (value := self._encode(user, key)) == self._stored[user].get(key):
+                continue
+            mutation = Mutation(key=key, replaces=True)
+            if value is None:
+                mutation.delete = True
+            elif isinstance(value, list):
+                mutation.log.CopyFrom(LogChange(values=value))
+            else:
+                upload = transfer.upload if isinstance(value, bytes) else transfer.store_value
+                mutation.put = (text := str(await upload(self._blobs, cast(Any, value)))).encode()
+                self.add_blob(user, text)
+            request = WriteRequest(user=user, mutations=[mutation], include_hidden=True)
+            verdict = writes.evaluate(request, self._reader, self._shard.overlay, self._settings)
+            if isinstance(verdict, writes.Refuse):
+                raise verdict.error
+            self._shard.write(user, cast(writes.Accept, verdict).rows)
+            self._stored[user][key] = value
+
+    def add_blob(self, user: str, stored: str | None) -> None:
+        """Let a user's rows hold a value, if it is a reference."""
+        if reference := parse_reference(stored or ""):
+            head = BlobHead(size_bytes=reference.size_bytes)
+            self._shard.write(user, {HEAD + reference.id: head.SerializeToString()})
+
+    def load(self, user: str, keys: Iterable[str]) -> None:
+        """Show keys that a handler has committed."""
+        for key in sorted(keys):
+            item = self._shard.rows[user].get(key)
+            if key.startswith(NAME_PREFIX):
+                self._blobs.write_name(user, key, item.value.decode() if item else None)
+            elif key.startswith(SYSTEM_PREFIX):
+                continue
+            elif item is None:
+                self.values[user].pop(key, None)
+            elif item.value == LOG_MARKER:
+                log = self.values[user][key] = Log()
+                wanted = LogRange(limit=PAGE_ENTRIES_MAX)
+                while (page := logs.read_page(self._reader, user, key, wanted)) and page.values:
+                    log += map(json.loads, page.values)
+                    wanted.start = page.start + len(page.values)
+            else:
+                self.values[user][key] = json.loads(self._blobs.load(item.value.decode()))
+            self._stored[user][key] = self._encode(user, key)
 
 
-def read_keys(state: dict[str, Any], prefix: str, reads: dict[str, Any]) -> str:
-    """Answer a `ReadKeys`, and keep the answer in `reads`."""
-    keys = sorted(key for key in state if key.startswith(prefix))
-    return str(reads.setdefault(f"{SYSTEM_PREFIX}keys/{prefix}", json.dumps(keys)))
-
-
-def commit(state: dict[str, Any], changes: Changes) -> None:
-    """Apply all changes to values and logs. Raises InvalidRequest, and changes nothing, if one mixes the two."""
-    for key in changes.writes.keys() - changes.deleted:
-        if isinstance(state.get(key), Log):
-            raise holds_log(key)
-    for key in changes.logs.keys() - changes.deleted:
-        if not isinstance(state.get(key, Log()), Log):
-            raise holds_value(key)
-    for key, text in changes.writes.items():
-        if text is None:
-            state.pop(key, None)
-        else:
-            state[key] = json.loads(text)
-    for key, change in changes.logs.items():
-        if key in state or change.values:
-            log = state.setdefault(key, Log())
-            first = change.first_after(log.first, log.first + len(log))
-            log += map(json.loads, change.values)
-            del log[: first - log.first]
-            log.first = first
+def _text(value: object) -> str:
+    """Return the text that a handler would have written, because a replay compares the two."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
