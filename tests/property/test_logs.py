@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
 from copy import deepcopy
 from pathlib import Path
@@ -22,7 +22,6 @@ from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent import App, Context
-from worker_agent.sdk.in_memory.state import Log
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.runtime import ReadKeys, ReadLog
 from worker_agent.sdk.state import State
@@ -46,6 +45,14 @@ Call = tuple[str, str, Any]
 Turn = Callable[[State], Awaitable[Any]]
 
 
+class Log(list[Any]):
+    """The model of a log. `first` is the position of its oldest entry."""
+
+    def __init__(self, entries: Iterable[Any] = (), first: int = 0) -> None:
+        super().__init__(entries)
+        self.first = first
+
+
 class Shard:
     """One user in a real store, with the executor's translation of requests."""
 
@@ -65,6 +72,7 @@ class Shard:
             self.buffer.clear()
 
     async def send(self, request: Any) -> Any:
+        request.user = "ann"
         query: Any = writes.read if isinstance(request, ReadRequest) else writes.scan
         return query(request, self.buffer.reader())
 
@@ -73,9 +81,9 @@ class Shard:
 
         async def call(request: Any) -> str | None:
             if isinstance(request, ReadLog):
-                return await read_log(self.send, "ann", request, reads)
+                return await read_log(self.send, request, reads)
             if isinstance(request, ReadKeys):
-                return await read_keys(self.send, "ann", request.prefix, reads)
+                return await read_keys(self.send, request.prefix, reads)
             items = (await self.send(ReadRequest(user="ann", keys=[request.key]))).items
             return items[0].value.decode() if items else None
 

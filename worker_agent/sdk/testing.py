@@ -52,10 +52,11 @@ from worker_agent.tasks.owner.rows import Home
 
 
 class AppTester:
-    """Runs an app's tasks with a cluster's own code, in memory. `async with` runs the hooks.
+    """Runs an app's tasks with a cluster's own code, in memory.
 
     Serial order, messages, signals, children, pipelines and schedules work as in a cluster. Slots are unlimited,
-    handlers have no time limit, and a task that fails is not tried again unless the test asks for that.
+    handlers have no time limit, and a task that fails is not tried again unless the test asks for that. `async with`
+    runs the hooks, and stops the tasks that are still running at its end.
 
     Time is virtual. `run` and `result` skip ahead whenever all tasks wait. To act during a wait, `start` the task, and
     then `signal` it or `advance` the clock. A handler is replayed after each wait, as after a long one in a cluster.
@@ -261,7 +262,7 @@ class AppTester:
         Raises:
             InvalidRequest: The task is unknown, or the arguments do not fit their types.
         """
-        return self._submit(name, arguments, user, on_busy=on_busy)
+        return self._submit(name, arguments, user, "", on_busy)
 
     def cancel(self, task_id: str) -> None:
         """Cancel a task and its descendants, except for detached ones. `run` and `result` then raise TaskCancelled.

@@ -3,8 +3,10 @@
 from collections.abc import Callable
 from typing import Any
 
+from coordinator.api.v1.task_pb2 import JournalEntry
 from worker_agent import App, Context
 from worker_agent.sdk.testing import AppTester
+from worker_agent.tasks.owner import queries
 
 
 async def approve_later(ctx: Context, _request: object) -> bool:
@@ -21,3 +23,16 @@ def make_tester(handler: Callable[..., Any]) -> AppTester:
 async def run_turn(handler: Callable[..., Any]) -> Any:
     async with make_tester(handler) as tester:
         return await tester.run("turn", user="ann")
+
+
+def journal(tester: AppTester, task_id: str, log: str = "steps") -> list[JournalEntry]:
+    """Return one of a task's logs."""
+    entries: list[JournalEntry] = []
+    while page := queries.read_journal(*tester._find(task_id), log, len(entries)).entries:
+        entries += page
+    return entries
+
+
+def attempts(tester: AppTester, task_id: str) -> int:
+    """Return how often a task has been started."""
+    return tester._find(task_id)[1].task.attempts[-1].number

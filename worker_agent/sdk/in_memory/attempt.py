@@ -152,8 +152,8 @@ class MemoryAttempt:
         except Suspended:
             self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUSPENDED, wait=self.pause.condition))
         except BaseException as error:
-            if self._result is None and self.task.cancelling():  # The event loop is closing.
-                raise
+            if self._result is None and (self.task.cancelling() or isinstance(error, GeneratorExit)):
+                raise  # The event loop is closing.
             self.fail(error)
         finally:
             if stopping := self._sandbox.end():

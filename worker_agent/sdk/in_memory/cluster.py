@@ -1,6 +1,6 @@
 """One owner and one instance on the test's event loop, with a clock that jumps when all tasks wait.
 
-Neither can fail, so leases never end and the owner's periodic checks run only when the clock moves. Slots are unlimited.
+Neither can fail, so leases never end and the owner's periodic checks run only when the clock moves.
 """
 
 from __future__ import annotations

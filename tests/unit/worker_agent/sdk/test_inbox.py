@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AfterValidator
 
-from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
+from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, WaitCycle
 from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
 from worker_agent import App, BlockingContext, Context, PermanentError
 from worker_agent.sdk.testing import AppTester
@@ -29,7 +29,7 @@ class Chat:
         self.calls: asyncio.Queue[str] = asyncio.Queue()
         self.may_answer = asyncio.Event()
         self.charged: list[str] = []
-        self.fails = False
+        self.failing = ""
         app = App()
 
         async def charge(text: str) -> None:
@@ -44,8 +44,8 @@ class Chat:
         async def chat(ctx: Context, text: Annotated[str, AfterValidator(not_bad)]) -> str:
             await ctx.step("charge", charge, text)
             texts = [text, *(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))]
-            if self.fails:
-                raise ConnectionError
+            if text == self.failing:
+                raise ConnectionError("".join(texts))
             reply = await ctx.step("ask", ask, "".join(texts))
             await ctx.state.put("history", [*await ctx.state.get("history", []), reply])
             return reply
@@ -63,37 +63,55 @@ async def test_a_turn_answers_its_users_queued_messages_once() -> None:
     """Another user's message stays, and so does one whose arguments the handler would refuse."""
     chat = Chat()
     chat.may_answer.set()
-    ids = [chat.send("b"), chat.send("x", user="bob"), chat.send("c")]
+    ids = [chat.send("a"), chat.send("b"), chat.send("x", user="bob"), chat.send("c")]
     bad = chat.send("bad")
-    assert await chat.start("a") == "abc"
-    assert [await chat.tester.result(each) for each in ids] == ["abc", "x", "abc"]
+    assert [await chat.tester.result(each) for each in ids] == ["abc", "abc", "x", "abc"]
     with pytest.raises(TaskFailed, match="it is bad"):
         await chat.tester.result(bad)
     assert chat.tester.state["ann"]["history"] == ["abc"]
 
 
-async def test_a_retry_gets_the_same_messages_unless_they_have_run_meanwhile() -> None:
-    """The second case is the replay of a dead letter."""
-    for runs_meanwhile, history in ((False, ["ab", "c"]), (True, ["bc", "a"])):
-        chat = Chat()
-        chat.may_answer.set()
-        first, chat.fails = chat.send("b"), True
-        with pytest.raises(ConnectionError):
-            await chat.start("a")
-        second, chat.fails = chat.send("c"), False
-        if runs_meanwhile:
-            await chat.tester.result(first)
-        await chat.start("a")
-        await chat.tester.result(second)
-        assert chat.tester.state["ann"]["history"] == history
+async def test_a_failed_turn_gives_its_messages_back() -> None:
+    """The replay of the dead letter goes on without them."""
+    chat = Chat()
+    chat.may_answer.set()
+    chat.failing = "a"
+    turn = chat.start("a")
+    await asyncio.sleep(0)
+    message = chat.send("b")
+    with pytest.raises(ConnectionError, match="ab"):
+        await turn
+    assert await chat.tester.result(message) == "b"
+    chat.failing = ""
+    await chat.start("a")
+    assert chat.tester.state["ann"]["history"] == ["b", "a"]
+
+
+async def test_serial_tasks_run_in_order_and_a_cycle_among_them_fails() -> None:
+    """A turn cannot await a serial child of its own user."""
+    app, events = App(), list[str]()
+
+    @app.task(serial=True)
+    async def turn(ctx: Context, name: str) -> None:
+        events.append(name)
+        await asyncio.sleep(0.01 if name == "a" else 0)
+        if name == "parent":
+            await ctx.call("turn", {"name": "child"})
+        events.append(name)
+
+    async with AppTester(app) as tester:
+        await asyncio.gather(*(tester.run("turn", {"name": name}, user="ann") for name in "ab"))
+        assert events == list("aabb")
+        with pytest.raises(WaitCycle):
+            await tester.run("turn", {"name": "parent"}, user="ann")
 
 
 async def test_one_commit_takes_a_limited_number() -> None:
     """The rest form the next turn."""
     chat = Chat()
     chat.may_answer.set()
-    ids = [chat.send("m") for _ in range(TAKEN_MAX + 2)]
-    assert len(await chat.start("a")) == TAKEN_MAX + 1
+    ids = [chat.send("m") for _ in range(TAKEN_MAX + 3)]
+    assert len(await chat.tester.result(ids[0])) == TAKEN_MAX + 1
     assert await chat.tester.result(ids[-2]) == "mm"
 
 
@@ -181,17 +199,19 @@ async def test_messages_stay_taken_after_a_commit_point(approves: bool) -> None:
         return texts + "".join(each.arguments["text"] for each in await ctx.take_pending())
 
     tester = AppTester(app)
-    early = tester.send("chat", {"text": "b"}, user="ann")
-    await tester.start("chat", {"text": "a"}, user="ann")
+    _, early = (tester.send("chat", {"text": text}, user="ann") for text in "ab")
+    await tester.advance(0)
     assert await tester.result(tester.send("chat", {"text": "c"}, user="ann")) == "c"
-    late = tester.send("chat", {"text": "d"}, user="ann")
-    await tester.signal(early, "approval", approves)
+    signal = asyncio.create_task(tester.signal(early, "approval", approves))
+    await asyncio.sleep(0)
+    late = tester.send("chat", {"text": "d"}, user="ann", on_busy="queue")
+    await signal
     if approves:
         assert [await tester.result(each) for each in (early, late)] == ["abd", "abd"]
     else:
         with pytest.raises(TaskFailed, match="refused"):
             await tester.result(early)
-    assert tester.state["ann"]["history"] == ["ab", "c"]
+    assert tester.state["ann"]["history"] == ["ab", "c", *([] if approves else ["d"])]
 
 
 async def test_misuse_is_refused() -> None:
@@ -221,7 +241,8 @@ async def test_cancelling_a_parent_cancels_its_descendants_except_detached_ones(
     app, waiting, ids = App(), asyncio.Event(), dict[str, str]()
 
     @app.task
-    async def leaf() -> str:
+    async def leaf(ctx: Context) -> str:
+        await ctx.sleep(60)
         return "ran"
 
     @app.task

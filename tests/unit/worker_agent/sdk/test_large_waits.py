@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from coordinator.common.model.errors import PayloadTooLarge, TaskCancelled
+from tests.support.drivers.turn import journal
 from worker_agent import App, Context
 from worker_agent.sdk.errors import StaleRead
 from worker_agent.sdk.handler import Handler
@@ -37,7 +38,7 @@ async def test_a_replay_recognizes_its_own_write_but_not_anothers(value: Any) ->
     tester.state["ann"]["key"] = LARGE * 2
     task_id = await tester.start("rewrite", user="ann")
     assert tester.state["ann"] == {"key": value}
-    assert max(len(entry.value) for entry in tester._tasks[task_id].steps) < 100
+    assert max(len(entry.value) for entry in journal(tester, task_id)) < 100
     assert await tester.result(task_id)
     task_id = await tester.start("rewrite", user="ann")
     tester.state["ann"]["key"] = "another"
@@ -65,21 +66,18 @@ async def test_a_replay_reads_a_stream_again_but_keeps_the_blob_that_it_committe
     assert len(reads) > 1
 
 
-async def test_large_messages_are_taken_again_in_a_retry() -> None:
+async def test_large_messages_are_taken_again_in_a_replay() -> None:
     app = App()
 
     @app.task(serial=True)
     async def chat(ctx: Context, text: str) -> int:
         taken = await ctx.take_pending() + await ctx.take_pending()
-        if ctx.attempt == 1:
-            raise RuntimeError
+        await ctx.sleep(1)
         return sum(len(each.arguments["text"]) for each in taken)
 
     tester = AppTester(app)
-    message_id = tester.send("chat", {"text": LARGE}, user="ann")
-    with pytest.raises(RuntimeError):
-        await tester.run("chat", {"text": ""}, user="ann", task_id="t")
-    assert await tester.run("chat", {"text": ""}, user="ann", task_id="t") == len(LARGE)
+    turn_id, message_id = (tester.send("chat", {"text": text}, user="ann") for text in ("", LARGE))
+    assert await tester.result(turn_id) == len(LARGE)
     assert await tester.result(message_id) == len(LARGE)
 
 

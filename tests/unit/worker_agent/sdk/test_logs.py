@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, TaskFailed
 from worker_agent import App, BlockingContext, Context
 from worker_agent.sdk.in_memory.state import Log
 from worker_agent.sdk.testing import AppTester
@@ -37,7 +37,6 @@ def make_tester(body: Callable[[Context], Awaitable[Any]]) -> AppTester:
         (lambda ctx: ctx.state.append("log", 3, object()), "cannot encode"),
         (lambda ctx: ctx.state.append("log", *range(10_001)), "10000 log entries"),
         (lambda ctx: ctx.state.append("name", 3), "holds a value"),
-        (lambda ctx: ctx.state.put("log", 3), "holds a log"),
         (lambda ctx: ctx.state.keys(None), "must be a string"),
     ],
 )
@@ -46,6 +45,13 @@ async def test_bad_input_changes_nothing(call: Callable[[Context], Awaitable[Any
     with pytest.raises(InvalidRequest, match=message):
         await tester.run("turn", user="ann")
     assert tester.state["ann"] == {"log": [1, 2], "list": [1, 2], "name": "Ann"}
+
+
+async def test_a_put_to_a_log_fails_the_task_at_its_commit() -> None:
+    tester = make_tester(lambda ctx: ctx.state.put("log", 3))
+    with pytest.raises(TaskFailed, match="holds a log"):
+        await tester.run("turn", user="ann")
+    assert tester.state["ann"]["log"] == [1, 2]
 
 
 async def test_concurrent_branches_convert_a_list_once() -> None:

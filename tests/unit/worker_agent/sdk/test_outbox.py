@@ -159,4 +159,4 @@ async def test_a_bad_call_changes_nothing(
     async with AppTester(app) as tester:
         with pytest.raises(error):
             await tester.run(task, arguments, user=user)
-        assert (tester.schedules(user), tester.children) == ({}, {})
+        assert (tester.schedules("ann"), tester.children) == ({}, {})

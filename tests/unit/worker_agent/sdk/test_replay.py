@@ -18,9 +18,10 @@ from pydantic import BaseModel, SecretStr, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
 from coordinator.features.tasks.client import _submission
+from tests.support.drivers.turn import journal
 from worker_agent import App, BlockingContext, Context, Throttled
-from worker_agent.sdk import testing
 from worker_agent.sdk.errors import NonDeterministic
+from worker_agent.sdk.in_memory.attempt import MemoryAttempt
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.runtime import Append, StartStep
 from worker_agent.sdk.testing import AppTester
@@ -128,7 +129,7 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again_and_its_output_ret
 
     await retried(tester := serve(handler))
     assert tester.output == ["start", "first 1", "outer 2", "inner 1"]
-    assert [each.value for each in tester._tasks["t"].output].count('"first 1"') == 1
+    assert [each.value for each in journal(tester, "t", "outputs")].count('"first 1"') == 1
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
@@ -201,7 +202,6 @@ async def test_times_ids_and_children_are_stable() -> None:
             await ctx.call("broken")
         draws = await asyncio.gather(ctx.call("draw"), ctx.call("draw"))
         seen.append((await ctx.now(), await ctx.uuid(), set(draws)))
-        tester._child_runs.clear()  # The parent has its own copy.
         crash_once(ctx)
 
     await retried(tester := serve(handler))
@@ -342,7 +342,7 @@ async def test_a_write_in_a_step_fails_the_task_even_if_the_error_is_caught(writ
 
 async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
-    original = testing._MemoryRuntime._serve
+    original = MemoryAttempt._serve
 
     async def fenced(self: Any, request: Any) -> Any:
         if isinstance(request, StartStep) and calls:
@@ -354,7 +354,7 @@ async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest
             with contextlib.suppress(TaskCancelled):
                 await ctx.step("s", calls.append, number)
 
-    monkeypatch.setattr(testing._MemoryRuntime, "_serve", fenced)
+    monkeypatch.setattr(MemoryAttempt, "_serve", fenced)
     with pytest.raises(TaskCancelled):
         await run(serve(handler))
     assert calls == [0]
@@ -365,7 +365,7 @@ async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
     monkeypatch: pytest.MonkeyPatch, delay: str, expected: int
 ) -> None:
     checks: list[StartStep] = []
-    original = testing._MemoryRuntime._serve
+    original = MemoryAttempt._serve
 
     async def like_a_worker(self: Any, request: Any) -> Any:
         reply = await original(self, request)
@@ -384,7 +384,7 @@ async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
 
     monkeypatch.setattr("worker_agent.sdk.replay.calls.APPEND_REPLY_S_MAX", 0 if delay == "reply" else 1e9)
     monkeypatch.setattr("worker_agent.sdk.replay.calls.LEASE_CHECK_S", 0 if delay == "computing" else 1e9)
-    monkeypatch.setattr(testing._MemoryRuntime, "_serve", like_a_worker)
+    monkeypatch.setattr(MemoryAttempt, "_serve", like_a_worker)
     await run(serve(handler))
     assert len(checks) == expected
 

@@ -12,6 +12,7 @@ import pytest
 
 from coordinator.common.model.errors import TaskFailed
 from tests.support.apps.frameworks import app, openai_agents, pydantic_ai
+from tests.support.drivers.turn import attempts, journal
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
 from worker_agent import PermanentError, Throttled
@@ -114,7 +115,7 @@ async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "free", "yes", "later"], 1)
     assert "Too expensive." in json.dumps(model.requests[-1])
     assert sum(isinstance(each, dict) for each in tester.output) == 3
-    assert tester._tasks[task_id].attempt > 2, "it left memory"
+    assert attempts(tester, task_id) > 2, "it left memory"
     assert (await tester.run(chat, {"message": "bye"}, user="ann"))["text"] == "4: bye"
     kinds = [each.get("type") for each in model.requests[-1]["input"]]
     assert kinds.count("function_call") == kinds.count("function_call_output") == 4
@@ -186,7 +187,7 @@ async def test_the_journal_of_a_turn_that_waits_does_not_grow_with_the_conversat
         task_id = await tester.start(chat, {"message": script(job, [call("pay", place=job)], "ok")}, user="ann")
         await tester.signal(task_id, (await requests_of(tester, task_id))[0]["signal"])
         await tester.result(task_id)
-        sizes.append(sum(len(entry.value) for entry in tester._tasks[task_id].steps))
+        sizes.append(sum(len(entry.value) for entry in journal(tester, task_id)))
         await tester.run(chat, {"message": "long" * 25_000}, user="ann")
     assert sizes[1] < sizes[0] + 1000
 

@@ -32,6 +32,7 @@ from coordinator.common.model.errors import InvalidRequest, TaskFailed
 from tests.support.apps import frameworks
 from tests.support.apps.frameworks import langgraph_tasks
 from tests.support.cluster import unique_name
+from tests.support.drivers.turn import journal
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import WAIT_S
 from worker_agent import App, Context, Throttled, current_context
@@ -170,7 +171,7 @@ async def test_a_crash_repeats_no_finished_call_or_output(model: ScriptedModel, 
 
         async def two_are_recorded() -> None:
             await asyncio.to_thread(model.wait_held, f"{job}/3")
-            while sum(entry.name == "langgraph result" for entry in tester._tasks[job].steps) < 2:  # noqa: ASYNC110
+            while sum(entry.name == "langgraph result" for entry in journal(tester, job)) < 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
         await crash(tester.run(name, message, user="ann", task_id=job), two_are_recorded())
@@ -245,7 +246,7 @@ async def test_a_retry_does_not_give_an_answer_to_the_next_question(waits: bool)
             return
         await tester.start("turn", user="ann", task_id="1")
         signal = asyncio.create_task(tester.signal("1", tester.waits_for("1")[0], "yes"))
-        await crash(tester._child_runs["1"], trap.sprung.wait())
+        await crash(tester.run("turn", user="ann", task_id="1"), trap.sprung.wait())
         await signal
         await tester.start("turn", user="ann", task_id="1")
         assert await answer_all(tester, "1", lambda _: "no") == ["b"]
@@ -474,13 +475,13 @@ async def test_storage_is_proportional_to_the_turns(turns: int) -> None:
             pass
 
     async with serve(graph, chat=chat) as tester:
-        sizes = []
+        sizes, journals = [], 0
         for _ in range(2):
             for _ in range(turns):
                 task_id = await tester.start("chat", {"message": words.randbytes(500).hex()}, user="ann")
                 await answer_all(tester, task_id, lambda _: words.randbytes(500).hex())
                 await tester.result(task_id)
-            journals = sum(len(entry.value) for each in tester._tasks.values() for entry in each.steps)
+                journals += sum(len(entry.value) for entry in journal(tester, task_id))
             sizes.append((len(json.dumps(tester.state["ann"])), journals))
         print(f"bytes of state and journals after {turns} and {2 * turns} turns: {sizes}")  # noqa: T201
         assert not tester.blobs["ann"]
@@ -530,7 +531,7 @@ async def test_only_the_unfinished_one_of_parallel_nodes_streams_again() -> None
     async with serve(graph, stream=stream) as tester:
 
         async def the_others_are_recorded() -> None:  # With the subgraph, and the starts of both graphs.
-            while sum(entry.name == "langgraph write" for entry in tester._tasks["1"].steps) < 5:  # noqa: ASYNC110
+            while sum(entry.name == "langgraph write" for entry in journal(tester, "1")) < 5:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
         await crash(tester.run("stream", user="ann", task_id="1"), the_others_are_recorded())

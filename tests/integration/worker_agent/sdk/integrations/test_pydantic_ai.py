@@ -13,7 +13,7 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
 from tests.support.apps.frameworks.tools import work_at
-from tests.support.drivers.turn import approve_later, make_tester, run_turn
+from tests.support.drivers.turn import approve_later, attempts, make_tester, run_turn
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
 from worker_agent import BlockingContext, Context, PermanentError
@@ -47,7 +47,7 @@ async def test_the_other_ways_to_run_an_agent_are_durable(model: ScriptedModel, 
 
     async with make_tester(turn) as tester:
         assert await tester.run("turn", task_id=job) == "done"
-        assert tester._tasks[job].attempt > 1, "it left memory"
+        assert attempts(tester, job) > 1, "it left memory"
     assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "work", "pay"], 1)
 
 

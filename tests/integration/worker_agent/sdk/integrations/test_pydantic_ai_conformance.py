@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
 
 import pytest
 from pydantic_ai import Agent
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
+from coordinator.api.v1.dispatch_pb2 import AttemptWrite
+from tests.support.drivers.turn import journal
 from worker_agent import App, Context
+from worker_agent.sdk.in_memory.attempt import MemoryAttempt
 from worker_agent.sdk.integrations.pydantic_ai import Durability
 from worker_agent.sdk.testing import AppTester
 
 
 class Engine:
-    """Recovers a run by giving a new task a copy of its journal."""
+    """Recovers a run in a new task, whose first attempt stores a copy of the run's journal and fails."""
 
     name = "Fleet Coordinator"
 
@@ -26,10 +28,16 @@ class Engine:
         app = App()
 
         @app.task
-        async def turn(ctx: Context) -> str:
-            agent, prompt = self._runs[ctx.task_id]
+        async def turn(ctx: Context, name: str) -> str:
+            if self._copied:
+                (attempt,) = self.tester._cluster.running.values()
+                cast(MemoryAttempt, attempt).link.write(AttemptWrite(steps=self._copied))
+                self._copied = []
+                raise ConnectionError
+            agent, prompt = self._runs[name]
             return (await agent.run(prompt)).output
 
+        self._copied: list[bytes] = []
         self.tester = AppTester(app, replay=False)
 
     def durability(self) -> Durability[None]:
@@ -41,19 +49,21 @@ class Engine:
 
     async def recover(self, run: EngineRun, *, after: int | None = None) -> EngineRun:
         self._runs[task_id := uuid4().hex] = self._runs[run.id]
-        original = self.tester._tasks[run.id]
-        steps = [each for each in original.steps if each.kind == "step"]
-        kept = original.steps if after is None else original.steps[: original.steps.index(steps[after - 1]) + 1]
-        self.tester._tasks[task_id] = replace(original, steps=list(kept))
+        original = journal(self.tester, run.id)
+        steps = [each for each in original if each.kind == "step"]
+        kept = original if after is None else original[: original.index(steps[after - 1]) + 1]
+        self._copied = [each.SerializeToString() for each in kept]
+        if kept:
+            await self._run(task_id)
         return await self._run(task_id)
 
     async def _run(self, task_id: str) -> EngineRun:
         output: Any
         try:
-            output = await self.tester.run("turn", user="ann", task_id=task_id)
+            output = await self.tester.run("turn", {"name": task_id}, user="ann", task_id=task_id)
         except Exception as error:
             output = error
-        entries = self.tester._tasks[task_id].steps
+        entries = journal(self.tester, task_id)
         units, failed = ([each.name for each in entries if each.kind == kind] for kind in ("step", "failure"))
         return EngineRun(task_id, output, units=units, failed=failed)
 

@@ -1,5 +1,6 @@
 """A scripted provider, and a way to run any function as a task that calls it."""
 
+import secrets
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -19,22 +20,22 @@ class Tasks(AppTester):
     """Runs functions without arguments as tasks. Plain ones run in a thread."""
 
     def __init__(self, provider: Provider, refuse_unattributed: bool = False) -> None:
-        self._functions: list[Callable[[], Any]] = []
-        self._results: dict[int, Any] = {}
+        self._functions: dict[str, Callable[[], Any]] = {}
+        self._results: dict[str, Any] = {}
         app = App()
 
         @app.task()
-        async def call(number: int) -> None:
-            self._results[number] = await invoke(self._functions[number])
+        async def call(name: str) -> None:
+            self._results[name] = await invoke(self._functions[name])
 
         llm = LlmSettings(base_url=provider.url, refuse_unattributed=refuse_unattributed)
         super().__init__(app, ClusterConfig(llm=llm), replay=False)
 
     async def call(self, function: Callable[[], Any], user: str = "ann", task_id: str = "") -> Any:
-        self._functions.append(function)
-        number = len(self._functions) - 1
-        await self.run("call", {"number": number}, user=user, task_id=task_id)
-        return self._results[number]
+        name = task_id or secrets.token_hex()
+        self._functions[name] = function  # A retry keeps its arguments, but may run another function.
+        await self.run("call", {"name": name}, user=user, task_id=name)
+        return self._results[name]
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ import pytest
 from coordinator.common.config.sdk import WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CorruptData, InvalidRequest
+from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent import App, BlockingContext, Context, WorkspaceTooLarge
 from worker_agent.sdk.errors import StaleRead
 from worker_agent.sdk.testing import AppTester
@@ -96,7 +97,7 @@ class World:
 
     @property
     def stored_bytes(self) -> int:
-        return sum(map(len, self.tester._blobs._parts.values()))
+        return sum(map(len, self.tester._cluster.blobs._parts.values()))
 
     def on_disk(self) -> list[str]:
         return sorted(name for *_, names in os.walk(self.directory) for name in names)
@@ -199,7 +200,7 @@ async def test_a_turn_stores_only_what_it_changes_and_garbage_is_dropped(world: 
         return world.stored_bytes - before
 
     def packs() -> list[int]:
-        root = world.tester._blobs.load(world.tester._blobs.workspaces["ann"] or "")
+        root = world.tester._cluster.blobs.load(world.tester._cluster.shard.rows["ann"][WORKSPACE_KEY].value.decode())
         return [each.size_bytes for each in manifest.decode_root(root.encode())[0].values()]
 
     await world.inside(fill)
@@ -363,7 +364,7 @@ async def test_copies_are_reused_within_a_budget() -> None:
             await world.inside(lambda path, user=user: add_line(path / user, "x"), user)  # type: ignore[misc]
         await world.tester._runner.forget("ann")  # This only waits for the eviction.
         assert world.on_disk() == ["bob", "cat"]
-        world.tester._blobs._parts.clear()
+        world.tester._cluster.blobs._parts.clear()
         assert await world.inside(os.listdir, "bob") == ["bob"]
         await world.tester._runner.forget("bob")
         assert world.on_disk() == ["cat"]
