@@ -133,7 +133,7 @@ class AppTester:
             arguments: The handler's arguments by name: JSON values, bytes, dataclasses or pydantic models.
             user: The user's id.
             task_id: A name that the other methods accept in place of the task's id. Repeat it after a failure to test a
-                retry, which has the first call's arguments and reuses completed steps and children.
+                retry, which needs the same arguments and reuses completed steps and children.
 
         Returns:
             The result as the function's return type, or as plain JSON for a name.
@@ -141,6 +141,7 @@ class AppTester:
         Raises:
             InvalidRequest: The task is unknown, or the arguments or the result do not fit their types.
             NonDeterministic: A replay of the handler makes other calls.
+            TaskError: It was cancelled, or its changes were refused.
 
         Examples:
             ```python
@@ -312,24 +313,24 @@ class AppTester:
         return await self._runner.check_dependencies(timeout_s)
 
     def _submit(
-        self,
-        name: TaskFunction | str,
-        arguments: Mapping[str, Any] | None,
-        user: str,
-        label: str = "",
-        on_busy: str = "",
+        self, name: TaskFunction | str, arguments: Mapping[str, Any] | None, user: str, label: str, on_busy: str = ""
     ) -> str:
         """Submit a task, or replay the dead letter that has this label. Return its id."""
         check_arguments(name, arguments)
         cluster, text = self._cluster, encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
+        submission = task_pb2.TaskSubmission(name=task_name(name), arguments=text, user=user)
+        submission.on_busy = model.parse_on_busy(on_busy)
         if label not in self._ids:
-            task_id = cluster.submit(
-                task_pb2.TaskSubmission(
-                    name=task_name(name), arguments=text, user=user, on_busy=model.parse_on_busy(on_busy)
-                )
-            )
+            task_id = cluster.submit(submission)
             return self._ids.setdefault(label, task_id) if label else task_id
-        if self._find(label)[1].task.state in model.REPLAYABLE_STATES:
+        home, first = cluster.owner.find(self._ids[label])
+        state = cluster.owner.current(home, first).task.state
+        if state in model.FINAL_STATES - model.REPLAYABLE_STATES or home.arguments(first) != text:
+            raise InvalidRequest(
+                f"cannot retry task {label!r}, whose state is {model.state_name(state)}; "
+                "repeat a task_id only after a failure, and with the same arguments"
+            )
+        if state in model.REPLAYABLE_STATES:
             cluster.offer()
             cluster.move_to(cluster.clock.wall_ms() + 1)  # Only children that failed before a replay run again with it.
             cluster.driver.apply(cluster.owner.replay, *self._find(label))

@@ -6,6 +6,7 @@ import json
 from copy import copy
 from dataclasses import replace
 from functools import cached_property
+from typing import cast
 
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite
 from coordinator.api.v1.task_pb2 import TaskSubmission
@@ -25,7 +26,7 @@ async def run_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrin
     """Run one attempt between the app's hooks, and print its reply. Raises the handler's exception."""
     async with _Foreground(app, config, printer) as tester:
         printer.finish(await tester.run(job.name, job.arguments, user=job.user))
-        for child in tester._cluster.unawaited.values():
+        for child in cast(_Cluster, tester._cluster).unawaited.values():
             printer.note(f"child task {child.name} was not run, because nothing awaited it")
 
 
@@ -85,7 +86,6 @@ class _Foreground(AppTester):
     """Starts nothing in the background. Skipping a day's wait would otherwise pay for 48 heartbeats."""
 
     _cluster_type, _attempt_type = _Cluster, _Attempt
-    _cluster: _Cluster
 
     def __init__(self, app: App, config: ClusterConfig, printer: ReplyPrinter) -> None:
         super().__init__(app, config, replay=False)  # A replay would reach each breakpoint twice.

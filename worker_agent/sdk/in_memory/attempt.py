@@ -10,20 +10,24 @@ import json
 import math
 import secrets
 import tempfile
+from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, assert_never, cast
+from typing import Any, Protocol, assert_never, cast
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReport, AttemptResult, AttemptWrite
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.router import task_result
-from worker_agent.sandbox.service import Unmetered
+from worker_agent.sandbox.service import Sandboxes, Unmetered
+from worker_agent.sdk.app import App
+from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, StateChanged, Suspended, Throttled
-from worker_agent.sdk.in_memory.cluster import FOREVER_S
+from worker_agent.sdk.in_memory.cluster import FOREVER_S, MemoryCluster
 from worker_agent.sdk.replay.failures import restore_failure
-from worker_agent.sdk.runner import describe_error
+from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import (
     Append,
     CacheInvalidate,
@@ -72,16 +76,31 @@ from worker_agent.tasks.executor.link import OwnerLink
 from worker_agent.tasks.executor.pause import FREE_ENTRIES, Pause
 from worker_agent.tasks.owner.requests import Recheck
 
-if TYPE_CHECKING:
-    from worker_agent.sdk.testing import AppTester
-
 _OUTPUT_KINDS = ("output", "retraction")
+
+
+class Tester(Protocol):
+    """The part of `AppTester` that its attempts use."""
+
+    cache_versions: dict[str, int]
+    cache_tuning: CacheTuning
+    unused_steps: list[str]
+    tokens_used: defaultdict[str, float]
+    token_budgets: dict[str, float]
+    model_calls: list[ModelCall]
+    _app: App
+    _cluster: MemoryCluster
+    _runner: Runner
+    _sandboxes: Sandboxes
+    _replays: bool
+    _errors: dict[str, BaseException]
+    _output: dict[tuple[str, int], Any]
 
 
 class MemoryAttempt:
     """Runs an assignment's handler in this process, and is its `Runtime`."""
 
-    def __init__(self, tester: AppTester, held: Held) -> None:
+    def __init__(self, tester: Tester, held: Held) -> None:
         self.tester, self.cluster = tester, tester._cluster
         self.link = OwnerLink(self.cluster.holder, held, self.cluster.clock, self._on_notice, self._on_revoked)
         self.pause = Pause(self.cluster.clock, self._on_pause)

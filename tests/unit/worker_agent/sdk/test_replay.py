@@ -74,6 +74,21 @@ async def retried(tester: AppTester) -> Any:
     return await run(tester)
 
 
+async def test_only_a_failed_task_can_be_retried_and_only_as_it_was() -> None:
+    """Returning the stored result would let a test pass without running anything."""
+
+    async def handler(ctx: Context, n: int = 0) -> None:
+        crash_once(ctx)
+
+    with pytest.raises(Crash):
+        await run(tester := serve(handler))
+    with pytest.raises(InvalidRequest, match="same arguments"):
+        await tester.run("task", {"n": 1}, user="ann", task_id="t")
+    await run(tester)
+    with pytest.raises(InvalidRequest, match="succeeded"):
+        await run(tester)
+
+
 async def test_concurrent_branches_get_their_own_results() -> None:
     async def fetch(who: str) -> str:
         await asyncio.sleep(0.01 if who == "a" else 0)

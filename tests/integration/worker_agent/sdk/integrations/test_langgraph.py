@@ -149,13 +149,18 @@ async def test_a_failed_task_leaves_nothing_and_its_retry_resumes() -> None:
             raise ConnectionError
         return {"log": [item.value for item in await get_store().asearch(("notes",))]}
 
-    async with serve(durable(build(remember, flaky))) as tester:
+    graph, values = durable(build(remember, flaky)), ["in", "other"]
+
+    async def ask() -> Any:
+        return (await graph.ainvoke({"log": [values.pop(0) if values else "in"]}))["log"]
+
+    async with serve(graph, ask=ask) as tester:
         with pytest.raises(ConnectionError):
-            await tester.run("turn", user="ann", task_id="1")
+            await tester.run("ask", user="ann", task_id="1")
         assert not tester.state["ann"]
         with pytest.raises(NonDeterministic, match="langgraph input"):
-            await tester.run("turn", {"value": "other"}, user="ann", task_id="1")
-        assert await tester.run("turn", user="ann", task_id="1") == ["in", "first", {"n": 1}]
+            await tester.run("ask", user="ann", task_id="1")
+        assert await tester.run("ask", user="ann", task_id="1") == ["in", "first", {"n": 1}]
         assert calls == {"remember": 1, "flaky": 2}
         assert not tester.unused_steps
 

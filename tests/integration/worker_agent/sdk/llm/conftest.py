@@ -16,17 +16,24 @@ from worker_agent.sdk.testing import AppTester
 KEY = "sk-secret"
 
 
+class Crash(Exception):
+    """Ends an attempt."""
+
+
 class Tasks(AppTester):
     """Runs functions without arguments as tasks. Plain ones run in a thread."""
 
     def __init__(self, provider: Provider, refuse_unattributed: bool = False) -> None:
         self._functions: dict[str, Callable[[], Any]] = {}
         self._results: dict[str, Any] = {}
+        self._crashing: set[str] = set()
         app = App()
 
         @app.task()
         async def call(name: str) -> None:
             self._results[name] = await invoke(self._functions[name])
+            if name in self._crashing:
+                raise Crash
 
         llm = LlmSettings(base_url=provider.url, refuse_unattributed=refuse_unattributed)
         super().__init__(app, ClusterConfig(llm=llm), replay=False)
@@ -36,6 +43,13 @@ class Tasks(AppTester):
         self._functions[name] = function  # A retry keeps its arguments, but may run another function.
         await self.run("call", {"name": name}, user=user, task_id=name)
         return self._results[name]
+
+    async def call_and_crash(self, function: Callable[[], Any]) -> Any:
+        """Return the function's result in an attempt of task "t" that then fails. The next call is its retry."""
+        self._crashing.add("t")
+        with pytest.raises(Crash):
+            await self.call(function, task_id="t")
+        return self._results["t"]
 
 
 @pytest.fixture

@@ -58,10 +58,14 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
 
 
-async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tester: AppTester) -> None:
-    assert await ask(tester, task_id="t", stream=True) == await ask(tester, task_id="t", stream=True)
-    assert (tester.output, tester.tokens_used["ann"]) == (["H", "I"], TOKENS)
-    assert (await ask(tester, task_id="t", messages="other"))["text"] == "OTHER"
+async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tasks: Tasks) -> None:
+    async def call() -> str:
+        return (await current_context().llm.chat(await current_context().state.get("text", "hi"), stream=True)).text
+
+    assert await tasks.call_and_crash(call) == await tasks.call_and_crash(call)
+    assert (tasks.output, tasks.tokens_used["ann"]) == (["H", "I"], TOKENS)
+    tasks.state["ann"]["text"] = "other"
+    assert await tasks.call_and_crash(call) == "OTHER"
 
 
 async def test_caching_is_opt_in_and_per_user_and_request(tester: AppTester, provider: Provider) -> None:
@@ -111,7 +115,7 @@ async def test_a_response_format_is_validated_before_it_is_stored(tasks: Tasks, 
     with pytest.raises(ModelError, match="not a valid City"):
         await tasks.call(call, task_id="t")
     provider.script.append(web.json_response({"choices": [{"message": {"content": '{"name": "Oslo"}'}}]}))
-    assert [(await tasks.call(call, task_id="t")).parsed for _ in range(2)] == 2 * [City(name="Oslo")]
+    assert [(await tasks.call_and_crash(call)).parsed for _ in range(2)] == 2 * [City(name="Oslo")]
     assert [each["response_format"]["json_schema"]["schema"]["required"] for each in provider.requests] == 2 * [
         ["name"]
     ]
@@ -128,8 +132,8 @@ async def test_respond(tasks: Tasks, provider: Provider, stream: bool) -> None:
     pieces = {"type": "response.output_text.delta", "delta": text}, {"type": "response.completed", "response": whole}
     provider.script.append(stream_of(*pieces) if stream else web.json_response(whole))
     for _ in range(2):
-        reply = await tasks.call(
-            lambda: current_context().llm.respond("hi", stream=stream, response_format=City), task_id="t"
+        reply = await tasks.call_and_crash(
+            lambda: current_context().llm.respond("hi", stream=stream, response_format=City)
         )
         assert (reply.parsed, reply.reasoning, reply.citations) == (City(name="Oslo"), "hm", [source])
         assert (reply.id, reply.output, reply.finish_reason) == ("r1", output, "stop")
@@ -288,7 +292,7 @@ async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, pro
     provider.script.append(failure(500))
     with pytest.raises(ModelError):
         await ask(tester, task_id="t", cache_ttl_s=600)
-    for task_id in ("t", "t", "other"):
+    for task_id in ("t", "other"):
         await ask(tester, task_id=task_id, cache_ttl_s=600)
     failed, answered, cached = tester.model_calls
     assert ("HTTP 500" in failed.error, failed.usage.cost_usd, failed.prompt[0].text) == (True, 0, "hi")

@@ -81,7 +81,7 @@ async def test_a_replayed_step_is_free(tasks: Tasks, client: openai.AsyncOpenAI)
         await client.chat.completions.create(**CHAT)
 
     for _ in range(2):
-        await tasks.call(lambda: current_context().step("call", call), task_id="t")
+        await tasks.call_and_crash(lambda: current_context().step("call", call))
     assert tasks.tokens_used["ann"] == TOKENS
 
 
