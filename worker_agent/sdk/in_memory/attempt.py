@@ -260,7 +260,9 @@ class MemoryAttempt:
                 stored = link.append(entries, is_lazy=is_lazy)
                 for entry in entries:
                     self._note(entry)
-                return request.respond(await stored if stored else None)
+                if stored:
+                    await stored
+                return request.respond(None)
             case Commit(changes, entries):
                 await link.until_stored(link.write(await self._commit_write(changes, entries)))
                 for entry in entries:

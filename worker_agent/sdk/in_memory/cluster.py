@@ -103,7 +103,8 @@ class MemoryCluster:
         """The driver for the current event loop. A tester may be created before its loop, or outlast it."""
         if self._loop is not (loop := asyncio.get_running_loop()):
             self._loop, self._changed, self._is_exchange_due = loop, asyncio.Event(), False
-            self._driver = driver = Driver(self._node, lambda *_: loop.create_future())  # `move_to` fires the timers.
+            never = asyncio.Handle(int, (), loop)  # `move_to` fires the timers.
+            self._driver = driver = Driver(self._node, lambda *_: never)
             self._node.owners.clear()
             self._jobs = driver.add(self.owner, self.shard, self.note_change).tasks
             Jobs(driver, self, schedules.Scheduler(driver, self, _evaluate))

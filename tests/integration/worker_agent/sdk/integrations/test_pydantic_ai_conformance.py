@@ -25,6 +25,7 @@ class Engine:
 
     def __init__(self) -> None:
         self._runs: dict[str, tuple[Agent[None, str], str]] = {}
+        self._copied: list[bytes] = []
         app = App()
 
         @app.task
@@ -37,8 +38,7 @@ class Engine:
             agent, prompt = self._runs[name]
             return (await agent.run(prompt)).output
 
-        self._copied: list[bytes] = []
-        self.tester = AppTester(app, replay=False)
+        self.tester: AppTester = AppTester(app, replay=False)
 
     def durability(self) -> Durability[None]:
         return Durability()
