@@ -318,17 +318,17 @@ class Fleet:
         self.settle()
         return task.id
 
-    def call(self, method: Callable[..., object], task_id: str, *arguments: object) -> None:
+    def on_task(self, method: Callable[..., object], task_id: str, *arguments: object) -> None:
         """Call a method of `Owner` on a task's home and row."""
         owner = self.worker_at(model.task_hash(task_id)).owner
         method(owner, *owner.find(task_id), *arguments)
         self.settle()
 
     def cancel(self, task_id: str) -> None:
-        self.call(Owner.cancel, task_id)
+        self.on_task(Owner.cancel, task_id)
 
     def signal(self, task_id: str, name: str, key: str = "") -> None:
-        self.call(Owner.signal, task_id, new_signal(name, True, key))
+        self.on_task(Owner.signal, task_id, new_signal(name, True, key))
 
     def task(self, task_id: str) -> Task:
         """Return a task, or the current stage of an item. Raises TaskNotFound."""

@@ -104,7 +104,7 @@ def test_a_replay_starts_a_new_clock(fleet: Pool) -> None:
     fleet.start()
     fleet.finish("REJECTED")
     fleet.wait(3_600)
-    fleet.call(Owner.replay, task_id)
+    fleet.on_task(Owner.replay, task_id)
     fleet.wait(1)
     fleet.start()
     fleet.finish()

@@ -14,6 +14,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     InstanceHello,
     OwnerMessage,
     PoolOffer,
+    TaskAssignment,
 )
 from worker_agent.tasks.executor.holder import Holder
 from worker_agent.tasks.executor.stream import Streams
@@ -41,7 +42,7 @@ class Call:
         while True:
             frame = await self._frames.get()
             await self.running.wait()
-            messages = [OwnerMessage(attempt_id=1, assignment={})] if frame.HasField("hello") else []
+            messages = [OwnerMessage(attempt_id=1, assignment=TaskAssignment())] if frame.HasField("hello") else []
             confirmations = [Confirmation(sent_s=frame.sent_s, attempt_ids=frame.held)] if frame.is_heartbeat else []
             yield DispatcherFrame(messages=messages, confirmations=confirmations, heard_s=frame.sent_s)
 

@@ -111,7 +111,7 @@ def test_a_replayed_parent_replays_its_failed_child(fleet: Fleet, parent: Attemp
     for _ in range(2):
         fleet.assigned[-1].finish("REJECTED")
     fleet.wait(1)
-    fleet.call(Owner.replay, parent.task_id)
+    fleet.on_task(Owner.replay, parent.task_id)
     assert not fleet.assigned[0].ask(result_of=child).tasks
     assert fleet.states(child) == "running"
 

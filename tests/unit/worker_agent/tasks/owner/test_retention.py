@@ -58,7 +58,7 @@ def test_expired_tasks_can_be_replayed_but_are_not_dead_letters(fleet: Fleet) ->
     fleet.failover()
     fleet.sweep(0.9 * DAY_S)
     assert (listed(fleet, states=[EXPIRED]), fleet.metrics()["dead_letters"]) == ([task], 0)
-    fleet.call(Owner.replay, task)
+    fleet.on_task(Owner.replay, task)
     fleet.attach()
     fleet.finish()
     fleet.sweep(0.9 * DAY_S)
@@ -103,7 +103,7 @@ def test_dead_letters_are_counted_listed_and_replayed(fleet: Fleet) -> None:
     fleet.failover()
     assert (listed(fleet, states=[FAILED]), fleet.metrics()["dead_letters"]) == ([second, first], 2)
     assert (listed(fleet, user="ann"), listed(fleet, queue="critical")) == ([first], [])
-    fleet.call(Owner.replay, first)
+    fleet.on_task(Owner.replay, first)
     fleet.finish(result='"secret"')
     assert [attempt.number for attempt in fleet.task(first).attempts] == [1, 2]
     assert (listed(fleet, states=[SUCCEEDED]), fleet.metrics()["dead_letters"]) == ([first], 1)

@@ -119,7 +119,7 @@ def test_a_replayed_run_holds_back_its_schedule(fleet: Schedules, is_deleted: bo
     dead = fleet.finish("REJECTED")
     if is_deleted:
         fleet.commit(beat=None)
-    fleet.call(Owner.replay, dead)
+    fleet.on_task(Owner.replay, dead)
     fleet.schedule(every_s=10)
     fleet.wait(50)
     assert (len(fleet.assigned), fleet.finish(), fleet.runs(30)) == (1, dead, 3)
@@ -132,17 +132,17 @@ def test_a_replay_is_refused_beside_an_unfinished_run(fleet: Schedules) -> None:
     dead = fleet.finish("REJECTED")
     fleet.until_due(3600)
     with pytest.raises(Refused, match="unfinished run"):
-        fleet.call(Owner.replay, dead)
+        fleet.on_task(Owner.replay, dead)
     fleet.worker.holds_jobs = True
     fleet.finish()
-    fleet.call(Owner.replay, dead)
+    fleet.on_task(Owner.replay, dead)
 
 
 def test_replaying_a_one_time_run_does_not_renew_its_schedule(fleet: Schedules) -> None:
     """Nor does a turn that repeats the call meanwhile. It is forgotten after a day."""
     at = datetime.fromtimestamp(fleet.clock.wall_ms() // 1000, UTC)
     fleet.schedule(at=at)
-    fleet.call(Owner.replay, fleet.finish("REJECTED"))
+    fleet.on_task(Owner.replay, fleet.finish("REJECTED"))
     fleet.schedule(at=at)
     assert fleet.runs(500) == 1
     fleet.wait(DAY_S)
