@@ -129,9 +129,9 @@ class Primary:
             self.apply(1 + max(index for index, (write, _, _) in enumerate(self.log) if write in waits_for))
             verdict = self._evaluate(request)
         match verdict:
-            case Accept(payload, write):
+            case Accept(_, write):
                 self.overlay.add(write)
-                self.log.append((write, payload, request))
+                self.log.append((write, verdict.payload, request))
             case AlreadyApplied(version):
                 assert self.model.write(request) == version
             case Refuse(error):
