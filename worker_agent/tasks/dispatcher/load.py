@@ -32,7 +32,7 @@ _PHASE_METRICS = {Phase.SERIAL: "tasks_blocked", Phase.READY: "queue_depth", Pha
 """Tasks in any other phase count as delayed."""
 _PHASE_STATS = {Phase.READY: "ready", Phase.DELAYED: "delayed", Phase.SUSPENDED: "delayed", Phase.RUNNING: "running"}
 """Tasks in any other phase count as blocked."""
-_RESTING_PHASES = {"waiting": Phase.SUSPENDED, "taken": Phase.TAKEN}
+_RESTING_PHASES = {"delayed": Phase.DELAYED, "waiting": Phase.SUSPENDED, "taken": Phase.TAKEN}
 _ZERO_WHEN_IDLE = (*_PHASE_METRICS.values(), "tasks_delayed", "request_rate", "tasks_completed", "oldest_wait_time")
 
 

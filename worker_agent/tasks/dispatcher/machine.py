@@ -14,6 +14,7 @@ from random import Random
 
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
+from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.instances import Instance
 from worker_agent.tasks.dispatcher.pool import Pool, add_count
@@ -81,6 +82,14 @@ class Dispatcher:
     def wake_at_s(self) -> float:
         """When `advance` is due if nothing happens."""
         return min([each.wake_at_s for each in self.pools.values()], default=math.inf)
+
+    def count_resting(self, key: str, user: str, change: int) -> None:
+        """Count tasks that are not in memory. Delayed ones keep room in their queue, because they can be due together."""
+        name, priority, kind, _ = key.split(" ")
+        pool = self.pool(name)
+        self.resting[key] += change
+        if kind == "delayed":
+            pool.count_queued(CLASSES[int(priority)].queue, user, change)
 
     # Instances
 

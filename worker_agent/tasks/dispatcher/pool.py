@@ -81,8 +81,7 @@ class Pool:
         elif runnable := (phase is Phase.READY) - (old is Phase.READY):
             self.forecast.count(entry, runnable)
         if change := (phase is not None) - (old is not None):
-            self.queue_sizes[entry.queue] += change
-            add_count(self._user_sizes, (entry.queue, entry.user), change)
+            self.count_queued(entry.queue, entry.user, change)
         if change := (phase is Phase.RUNNING) - (old is Phase.RUNNING):
             add_count(self._user_sizes, ("", entry.user), change)
         entry.phase = phase
@@ -91,6 +90,11 @@ class Pool:
         elif phase is None:
             self.throttled.remove(entry)
         self.dispatcher.changed_pools.add(self)
+
+    def count_queued(self, queue: str, user: str, change: int) -> None:
+        """Change how much of a queue's room a user takes."""
+        self.queue_sizes[queue] += change
+        add_count(self._user_sizes, (queue, user), change)
 
     def release(self, entry: Entry) -> None:
         """Queue a task that needs only a slot."""

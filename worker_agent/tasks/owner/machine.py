@@ -231,8 +231,7 @@ class Owner:
 
     def _count_totals(self, home: Home, sign: int) -> None:
         for key, count in home.totals.counts.items():
-            self.dispatcher.pool(key.partition(" ")[0])
-            self.dispatcher.resting[key] += sign * count
+            self.dispatcher.count_resting(key, home.user, sign * count)
 
     # Finding tasks
 
@@ -307,16 +306,18 @@ class Owner:
 
     # Accepting tasks
 
-    def accept(self, submission: TaskSubmission, *, is_in_order: bool = True) -> bool:
+    def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
         """Store a submission that has an id, or return False if the task exists. One that `is_check` is only validated.
 
-        A submission that `is_committed` was promised earlier, so it is not refused for lack of room or time.
+        A submission that `is_committed` was promised earlier, so it is not refused for lack of room or time. Those
+        of one batch share their time of submission, `now_ms`.
 
         Raises:
             InvalidRequest, QueueFull, Overloaded: It is refused.
             Refused: It is new, and not `is_in_order`.
         """
-        home, catalog, now_ms = self.home(model.home_of(submission)), self.context.catalog, self.clock.wall_ms()
+        home, catalog = self.home(model.home_of(submission)), self.context.catalog
+        now_ms = now_ms or self.clock.wall_ms()
         if submission.HasField("generation") and submission.generation < home.generation.number:
             raise UserErased.of(home.user)
         if home.generation.is_erasing:
@@ -330,10 +331,10 @@ class Owner:
             entry.continues = deadlines.continue_run(parent)
         if not submission.is_committed:
             self.check_bytes(home, admission.CHILD_SHARES if task.caller_id else 1)
-        if not submission.is_committed and not submission.delay_s:
             buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER if entry.stage else 0
-            line_wait_s = self._line_wait_s(entry, task) if task.has_deadline and not interrupts else None
-            self.dispatcher.pool(task.pool).admit(entry, buffer, line_wait_s)
+            is_predicted = task.has_deadline and not interrupts and not submission.delay_s
+            line_wait_s = self._line_wait_s(entry, task) if is_predicted else None
+            self.dispatcher.pool(task.pool).admit(entry, 0 if submission.delay_s else buffer, line_wait_s)
         if not is_in_order:
             raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
         self._add(entry, row)
@@ -432,6 +433,8 @@ class Owner:
             self.move(entry, Phase.SERIAL)
             if head.attempt:
                 head.attempt.ask_to_yield()
+            if self.is_loaded and (head.attempt.awaited if head.attempt else head.phase is Phase.SUSPENDED):
+                self.context.jobs.append(Recheck(self, [head.id]))  # The head may be waiting for this task.
         else:
             self.dispatcher.pool(entry.pool).release(entry)
 
@@ -472,7 +475,9 @@ class Owner:
         row.place, row.line = 0, ""
         if new != "done":
             stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
-            row.counted_as = f"{task.pool} {task.priority} {model.state_name(task.state)} {stage}"
+            is_delayed = task.state == lifecycle.WAITING and not task.HasField("wait")
+            kind = "delayed" if is_delayed else model.state_name(task.state)
+            row.counted_as = f"{task.pool} {task.priority} {kind} {stage}"
             row.counted_bytes = size_bytes if new != "expired" else 0
             self._count(home, row, 1)
         if old != new:
@@ -491,7 +496,7 @@ class Owner:
         totals, key = home.totals, row.counted_as
         totals.bytes += sign * row.counted_bytes
         totals.counts[key] += sign
-        self.dispatcher.resting[key] += sign
+        self.dispatcher.count_resting(key, home.user, sign)
         if not totals.counts[key]:
             del totals.counts[key]
         home.put(TOTALS, totals.SerializeToString() or None)
@@ -740,10 +745,12 @@ class Owner:
     def _set_timer(self, home: Home, row: TaskRow, at_ms: float) -> None:
         new_ms = int(at_ms) if at_ms < model.NEVER_MS else 0
         if new_ms != row.timer_unix_ms:
+            # Tasks that are due together wake in the order of their submission.
+            name = f"t{row.task.sequence:014x}/{token_of(row.task.id)}"
             if row.timer_unix_ms:
-                home.put(f"{TIMER_PREFIX}{row.timer_unix_ms:014d}/t{token_of(row.task.id)}", None)
+                home.put(f"{TIMER_PREFIX}{row.timer_unix_ms:014d}/{name}", None)
             if new_ms:
-                home.put(f"{TIMER_PREFIX}{new_ms:014d}/t{token_of(row.task.id)}", b"")
+                home.put(f"{TIMER_PREFIX}{new_ms:014d}/{name}", b"")
                 self.arm(home, new_ms)
             row.timer_unix_ms = new_ms
 
@@ -806,7 +813,9 @@ class Owner:
                     visits.setdefault(name, []).append(key)
             elif kind == "d":
                 count += retention.delete_rows(home, name)
-            elif (row := self.row(home, f"{home.hash:016x}-{name}")) is None or row.timer_unix_ms != at_ms:
+            elif (
+                not (row := self.row(home, f"{home.hash:016x}-{name.rpartition('/')[2]}")) or row.timer_unix_ms != at_ms
+            ):
                 home.put(key, None)
             elif row.HasField("told_until"):
                 count += self._tell_page(home, row)

@@ -190,7 +190,7 @@ def check_queue(queue: str) -> None:
 
 def has_tasks(home: Home, kind: str) -> bool:
     """Return False if one of a home's indexes is known to be empty."""
-    states = ("waiting", "taken") if kind == "waiting" else (kind,)
+    states = ("delayed", "waiting", "taken") if kind == "waiting" else (kind,)
     return not home.generation.is_erasing and (
         kind == "done" or any(key.split(" ")[2] in states for key in home.totals.counts)
     )

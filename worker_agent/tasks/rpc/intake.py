@@ -206,7 +206,7 @@ def _accept(
     """Store submissions, each unless its quota has refused it. Add their outcomes, and return their homes."""
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
-    homes, new_nonces = set[Home](), set[str]()
+    homes, new_nonces, now_ms = set[Home](), set[str](), owner.clock.wall_ms()
     for index, (task, refusal) in pending.items():
         try:
             homes.add(home := owner.home(model.home_of(task)))
@@ -214,7 +214,8 @@ def _accept(
             # A refusal says that there is no such task, which is untrue for a repetition of one that was accepted.
             if refusal and not owner.row(home, task.id):
                 raise refusal
-            if is_new := owner.accept(task, is_in_order=not task.after_nonce or task.after_nonce in new_nonces):
+            is_in_order = not task.after_nonce or task.after_nonce in new_nonces
+            if is_new := owner.accept(task, is_in_order=is_in_order, now_ms=now_ms):
                 new_nonces.add(task.nonce)
             outcomes[index] = SubmitOutcome(id=task.id, is_duplicate=not is_new)
         except CoordinatorError as error:

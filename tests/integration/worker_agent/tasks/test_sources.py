@@ -21,6 +21,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import PoolSettings, SourceSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
+from tests.support.owners import neighbours
 from tests.support.samples import block
 from tests.support.servers.brokers import Broker, RabbitServer, RedisServer, frozen, running
 from tests.support.waiting import WAIT_S, wait_until
@@ -229,7 +230,8 @@ def test_a_full_pool_only_delays(source: Source) -> None:
     """The user's later messages wait, another user's pass, and the retries do not use up the user's quota."""
     user, other = unique_name("user"), unique_name("user")
     source.client.quotas.set("user", user, limits={"submissions_per_min": 0.1, "submissions_burst": 4})
-    holders = [source.client.tasks.submit("scarce", user=f"u{n}", delay_s=600) for n in range(SMALL_POOL_TASKS)]
+    beside = neighbours(source.client, user, SMALL_POOL_TASKS)  # Other owners would learn of them a second later.
+    holders = [source.client.tasks.submit("scarce", user=each, delay_s=600) for each in beside]
     source.send(message(user, 1, task="scarce", arguments={}), message(user, 2))
     wait_until(lambda: "pool small is full" in source.problem(), "the status shows the delay")
     for number in range(5):  # Each is also a retry.
@@ -289,8 +291,8 @@ def test_a_redis_without_free_memory_is_drained(source: Source) -> None:
 @pytest.mark.parametrize("fault", ["kill", "drain", pytest.param("freeze", marks=pytest.mark.campaign)])
 def test_order_survives_a_change_of_owner_in_mid_stream(source: Source, fault: str) -> None:
     """A full pool holds the stream, so the owner has a full window of which it has accepted a part."""
-    users, count = [unique_name("user") for _ in range(10)], 30
-    holders = [source.client.tasks.submit("scarce", user=f"u{n}", delay_s=600) for n in range(SMALL_POOL_TASKS)]
+    users, count = neighbours(source.client, "ann", 10 + SMALL_POOL_TASKS), 30
+    holders = [source.client.tasks.submit("scarce", user=users.pop(), delay_s=600) for _ in range(SMALL_POOL_TASKS)]
     turns = [[message(user, number) for user in users] for number in range(count)]
     turns.insert(3, [message(user, "gate", task="scarce", arguments={}) for user in users[1:]])
     source.send(*(each for turn in turns for each in turn))
