@@ -103,6 +103,7 @@ class Oracle:
         assert old.sequence in (0, task.sequence), f"{task.id} was created twice"
         assert old.state not in FINAL_STATES or old.state == task.state, f"{task.id} ended twice"
         assert not (old.cancel_requested and task.state == SUCCEEDED and not task.taker_id), f"{task.id} was cancelled"
+        assert not (task.wait.is_committed and row.line), f"{task.id} holds its line at a commit point"
         known.was_interrupted |= task.interruptions > 0
         if old.state != task.state:
             error = task.attempts[-1].error if task.attempts else ""

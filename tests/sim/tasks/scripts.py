@@ -74,8 +74,8 @@ class Scripts(list[Script]):
         if not parent:
             script.interrupts = name == "chat" and rng.random() < 0.3
             script.delay_s = rng.choice((0.1, 4)) if rng.random() < 0.1 else 0
-            if rng.random() < 0.08:
-                script.deadline_s, is_simple = script.delay_s + rng.choice((0.3, 3)), True
+            if rng.random() < 0.12:
+                script.deadline_s, is_simple = script.delay_s + rng.choice((0.3, 3, 20)), True
         kinds = ["step", "step", "step", "count", "append", "commit", "sleep", "fail"] + ["take"] * 4 * (name == "chat")
         kinds += [] if is_simple else ["call", "call", "submit", "later", "schedule"]
         add(("append", None))  # So that the user's log shows the order of first commits.

@@ -178,8 +178,8 @@ class World(Kernel):
     async def _read(self, task_id: str) -> None:
         """Follow a task's output, reconnecting often, and compare it with what is stored."""
         shown, after = dict[tuple[int, int], str](), TaskOutput()
-        await asyncio.sleep(self.rng.choice((0, 0, 0, 3)))
         while True:
+            await asyncio.sleep(self.rng.choice((0, 0, 0, 3)))
             updates, worker = asyncio.Queue[TaskUpdate](), self.worker_at(model.task_hash(task_id))
             unsent: list[TaskUpdate] = []
             pipe = Pipe(worker, self.client, lambda unsent=unsent: unsent.pop(0) if unsent else None)  # type: ignore[misc]

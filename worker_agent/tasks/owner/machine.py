@@ -868,7 +868,7 @@ def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
     """Return whether a task that is not due keeps its entry: it holds its line, or its history matters soon."""
     if entry.line or (task.attempts and task.attempts[-1].is_rate_limited):  # The latter shows the provider's outage.
         return True
-    if entry.continues and task.attempts:
+    if entry.continues and task.attempts and not task.serial:  # In memory, it would rejoin its line before it is due.
         return task.expires_unix_ms - now_ms <= RESIDENT_MS
     return bool(task.attempts) and not task.HasField("wait") and task.due_unix_ms - now_ms <= RESIDENT_MS
 
