@@ -809,8 +809,9 @@ class Owner:
                 break
             kind, name = key[len(TIMER_PREFIX) + 15], key[len(TIMER_PREFIX) + 16 :]
             if kind == "s":
-                if name not in home.visits:
-                    visits.setdefault(name, []).append(key)
+                if name in home.visits:  # It stays until the visit ends, and must not keep later timers waiting.
+                    continue
+                visits.setdefault(name, []).append(key)
             elif kind == "d":
                 count += retention.delete_rows(home, name)
             elif (
