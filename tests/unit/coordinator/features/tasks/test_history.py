@@ -128,8 +128,8 @@ def test_only_yielded_values_are_retracted() -> None:
 
 
 def test_retractions_name_what_to_discard() -> None:
-    output = TaskOutput(stage=1, index=5, retracted=[3, 4], attempt=1)
-    assert encode_output(output) == b'event: retract\nid: 1.5\ndata: {"ids": ["1.3", "1.4"]}\n\n'
+    output = TaskOutput(stage=1, index=5, retracted=[3, 4], retracted_attempts=[1, 2], attempt=1)
+    assert encode_output(output) == b'event: retract\nid: 1.5\ndata: {"ids": ["1.3", "1.4.2"]}\n\n'
     assert output_event(output) == 'data: {"stage": 1, "index": 5, "retracted": [3, 4]}\n\n'
 
 

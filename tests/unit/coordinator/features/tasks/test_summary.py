@@ -11,7 +11,6 @@ def stats(*ready: int, excluded_reason: str = "") -> GetPoolStatsResponse:
         pools=[
             PoolStats(
                 pool="gpt",
-        dispatcher_id=f"s{ready}",
                 dispatcher_id=f"w{number}",
                 classes=[
                     ClassStats(priority=parse_priority("P2"), ready=count, started_total=4, started_in_sla_total=3),
