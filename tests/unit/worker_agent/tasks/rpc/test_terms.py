@@ -9,7 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from tests.support.drivers.owner import CATALOG, POOL
-from worker_agent.tasks.rpc.terms import confine_hello, confine_frame
+from worker_agent.tasks.rpc.terms import confine_frame, confine_hello
 
 TERMS = WorkerTerms(pools=[POOL])
 
