@@ -150,13 +150,11 @@ class Oracle:
             )
             assert len({row.task.id for row in live + resting}) == len(live + resting), "a task has two rows"
             assert sorted(map(rows.index_key, resting)) == self.rows.keys(user, 1 << 30, rows.INDEX), "a wrong index"
-            timers = {
-                f"{TIMER_PREFIX}{row.timer_unix_ms:014d}/t{rows.token_of(row.task.id)}"
-                for row in live + resting
-                if row.timer_unix_ms
-            }
-            stored = self.rows.keys(user, 1 << 30, TIMER_PREFIX)
-            assert timers == {key for key in stored if key[len(TIMER_PREFIX) + 15] == "t"}, "wrong timers"
+            timers = [(row.timer_unix_ms, rows.token_of(row.task.id)) for row in live + resting if row.timer_unix_ms]
+            stored = [key.removeprefix(TIMER_PREFIX) for key in self.rows.keys(user, 1 << 30, TIMER_PREFIX)]
+            assert sorted(timers) == sorted((int(key[:14]), key[-24:]) for key in stored if key[15] == "t"), (
+                "wrong timers"
+            )
             totals = TaskTotals.FromString(b"".join(each.value for each in self.rows.get(user, [rows.TOTALS])))
             assert dict(totals.counts) == Counter(row.counted_as for row in resting if row.index != "done")
             assert totals.bytes == sum(row.counted_bytes for row in resting), "wrong totals"
