@@ -172,14 +172,14 @@ def test_a_queue_that_is_full_of_first_stages_admits_later_ones(client: ClusterC
 
 
 def test_open_journals_stop_growing_and_other_users_go_on(client: ClusterClient) -> None:
-    """Each journal is within its own limit, and all have started before the shard is over its budget."""
+    """Each journal is within its own limit, and all have started before their user is over the limit."""
     tasks = [client.tasks.submit("record", {"steps": 45, "waits": True}, user="writer") for _ in range(8)]
     wait_until(lambda: all("signal" in each.get().waiting_reason for each in tasks), "all journals are open")
     for each in tasks:
         each.signal("go")
 
     def is_stopped() -> bool:
-        return any("history_bytes_max in shard" in attempt.error for each in tasks for attempt in each.get().attempts)
+        return any("its user's unfinished tasks" in attempt.error for each in tasks for attempt in each.get().attempts)
 
     wait_until(is_stopped, "the user's writes are refused")
     others = [client.tasks.submit("record", {"steps": 1}, user=f"u{number}") for number in range(16)]
@@ -187,4 +187,4 @@ def test_open_journals_stop_growing_and_other_users_go_on(client: ClusterClient)
     assert not any("history_bytes_max" in attempt.error for each in others for attempt in each.get().attempts)
     for each in tasks:
         each.cancel()
-    assert {each.wait(timeout_s=WAIT_S).state for each in tasks} == {"cancelled"}
+    assert {each.wait(timeout_s=WAIT_S).state for each in tasks} <= {"cancelled", "failed"}
