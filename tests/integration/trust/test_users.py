@@ -30,7 +30,7 @@ from tests.support.waiting import WAIT_S
 pytestmark = pytest.mark.full
 
 ORIGIN = "https://app.example.com"
-MISSING = "default.0." + "0" * 24
+MISSING = f"{0:016}-{0:024}"
 WAIT = "wait_s=45"
 
 

@@ -49,11 +49,10 @@ class Dispatcher:
         """The sums of the other dispatchers' `usage`. Without masters, the last ones hold."""
         self.resting = Counter[str]()
         """The sum of the owners' TaskTotals.counts."""
-        self.queued_items = Counter[str]()
-        """By pipeline stage."""
-        self.user_items = Counter[tuple[str, str]]()
-        """The same by stage and user."""
         self._ready_items = Counter[str]()
+        """By pipeline stage."""
+        self._user_items = Counter[tuple[str, str]]()
+        """By stage and user, all queued items."""
         self._held_items = Counter[tuple[str, str]]()
         """By stage and user, the queued items that a free slot would not start."""
 
@@ -126,11 +125,19 @@ class Dispatcher:
         ready = (phase is Phase.READY) - (entry.phase is Phase.READY)
         held = (phase in HELD_PHASES) - (entry.phase in HELD_PHASES)
         self._ready_items[entry.stage] += ready
-        self.queued_items[entry.stage] += ready + held
         add_count(self._held_items, (entry.stage, entry.user), held)
-        add_count(self.user_items, (entry.stage, entry.user), ready + held)
+        add_count(self._user_items, (entry.stage, entry.user), ready + held)
         if ready < 0:  # The stage before it may be in another pool.
             self.changed_pools.update(self.pools.values())
+
+    def buffer_use(self, entry: Entry) -> tuple[int, float, int]:
+        """Return how much of a new item's buffer is used here, at the other dispatchers, and by its user.
+
+        The blocked items of other users do not count, or one user could close a pipeline.
+        """
+        key = entry.stage, entry.user
+        own = self._ready_items[entry.stage] + self._held_items[key]
+        return own, self.others[f"ready {entry.stage}"], self._user_items[key]
 
     def is_backed_up(self, entry: Entry) -> bool:
         """Return whether an item's next stage has a full buffer.
@@ -148,8 +155,7 @@ class Dispatcher:
 
     def usage(self) -> dict[str, float]:
         """Return what this dispatcher uses of the limits that all of them share."""
-        usage = Counter({f"queued {stage}": count for stage, count in self.queued_items.items()})
-        usage.update({f"ready {stage}": count for stage, count in self._ready_items.items()})
+        usage = Counter({f"ready {stage}": count for stage, count in self._ready_items.items()})
         for pool in self.pools.values():
             usage.update(pool.usage())
         return dict(+usage)

@@ -112,11 +112,9 @@ class Pool:
         if refusal := _lack_of_room(self.settings.waiting_max, own, others, self._user_sizes[queue, user]):
             problem = f"queue {queue} of pool {self.name} is full{refusal[0]} tasks); try again later or add instances"
             raise QueueFull(problem, is_user_limit=refusal[1])
-        if buffer:
-            own, others = dispatcher.queued_items[entry.stage], dispatcher.others[f"queued {entry.stage}"]
-            if refusal := _lack_of_room(buffer, own, others, dispatcher.user_items[entry.stage, user]):
-                problem = f"the buffer of pipeline stage {entry.name} is full{refusal[0]} items); try again later"
-                raise QueueFull(problem, is_user_limit=refusal[1])
+        if buffer and (refusal := _lack_of_room(buffer, *dispatcher.buffer_use(entry))):
+            problem = f"the buffer of pipeline stage {entry.name} is full{refusal[0]} items); try again later"
+            raise QueueFull(problem, is_user_limit=refusal[1])
         if line_wait_s is not None:
             self._check_deadline(entry, line_wait_s)
 

@@ -117,7 +117,8 @@ class Jobs:
                     if not awaited.state or awaited.state in model.FINAL_STATES:
                         self._driver.apply(owner.wake, owner.gate_of(waiter.id), waiter.id, awaited.id)
                     elif awaited.waits_for and (cycle := cycles.find_cycle(graph, waiter.id, awaited.id)):
-                        found[(cycle := cycles.from_victim(cycle))[0].id] = cycle
+                        cycle = cycles.from_victim(cycle)
+                        found[cycle[0].id] = cycle
                 await asyncio.sleep(0)
             if found:
                 await asyncio.sleep(CONFIRM_S)

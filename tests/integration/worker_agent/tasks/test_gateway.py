@@ -28,7 +28,7 @@ from tools.dev.environment import ROOT
 pytestmark = pytest.mark.behaviour
 
 Http = aiohttp.ClientSession
-MISSING = "/v1/tasks/default.0." + "0" * 24
+MISSING = f"/v1/tasks/{0:016}-{0:024}"
 
 
 @pytest.fixture(scope="module")

@@ -121,7 +121,7 @@ def test_time_filters_ids_and_errors(cluster: LocalCluster, capsys: pytest.Captu
     at_ms = first.submitted_unix_ms
     assert [task.id for task in client.tasks.list(name="fail", until_ms=at_ms).tasks] == [first.id]
     assert [task.error for task in client.queues.dead(since_ms=at_ms + 1).tasks] == ["ValueError: no such city"]
-    assert re.findall(r"default\.\S+", cli(f"tasks list --name fail --since {iso(at_ms + 1)}")) == [second.id]
+    assert re.findall(r"[0-9a-f]{16}-\w+", cli(f"tasks list --name fail --since {iso(at_ms + 1)}")) == [second.id]
     assert "later than --until" in cli("tasks list --since 1h --until 2h", 2)
     secrets = {role: client.tokens.create(role, role=role) for role in ("operator", "reader")}
     url, headers = f"http://{gateway_address(cluster, 'w1')}/v1/tasks", {"Authorization": f"Bearer {secrets['reader']}"}
