@@ -53,11 +53,6 @@ class AttemptQuotas:
         self.tokens_charged = self.output_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
 
-    @property
-    def is_allocated(self) -> bool:
-        """Whether it holds an allocation."""
-        return bool(self._allocation_id)
-
     def close(self) -> None:
         """Return the allocation. Charge open calls what they last reported."""
         self._release()

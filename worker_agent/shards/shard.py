@@ -377,11 +377,6 @@ class Shard:
         return self.view.restoring_from
 
     @property
-    def lineage(self) -> str:
-        # A restore starts at a new sequence number, and a recovery adds a fork.
-        return " ".join([str(self.view.base_sequence), *(f"{each.shard_id}.{each.epoch}" for each in self.view.forks)])
-
-    @property
     def in_sync_count(self) -> int:
         return len(self.view.in_sync)
 

@@ -8,7 +8,7 @@ up for every call, so a store stays open across splits and merges.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CorruptData, NotPrimary, TooFewReplicas
@@ -31,33 +31,11 @@ def locate_primary(host: ShardHost, place: int) -> HostedShard:
     return shard
 
 
-class RecordStore(Protocol):
-    """A durable ordered map with one fenced writer. Keys are ASCII. Reads may overlap a commit; commits never do."""
-
-    async def stored_fence(self) -> int:
-        """Return the latest writer's fence, or 0."""
-
-    async def lineage(self) -> str:
-        """Return the shard's `lineage`."""
-
-    async def confirm(self) -> None:
-        """Raise NotPrimary unless this object is still the writer."""
-
-    async def open(self, fence: int) -> None:
-        """Become the writer. Raises NotPrimary if the store has seen a higher fence."""
-
-    async def commit(self, rows: Mapping[str, bytes | None]) -> None:
-        """Write rows atomically; None deletes a row. A commit that raises may have been applied."""
-
-    async def read(self, keys: Sequence[str]) -> list[bytes | None]:
-        """Return the value of each key, or None if it does not exist."""
-
-    async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
-        """Return up to `limit` rows whose keys have the prefix and are greater than `after`, in key order."""
-
-
 class EmbeddedStore:
-    """A `RecordStore` on the local primary of a system key. It raises the shard's errors."""
+    """A durable ordered map with one fenced writer, on the local primary of a system key.
+
+    Keys are ASCII. Reads may overlap a commit; commits never do. Methods raise the shard's errors.
+    """
 
     def __init__(self, host: ShardHost, system_key: str, min_in_sync: int = 1) -> None:
         self._host = host
@@ -66,15 +44,15 @@ class EmbeddedStore:
         self._fence = 0
 
     async def stored_fence(self) -> int:
+        """Return the latest writer's fence, or 0."""
         return self._read_fence(await self._readable_shard())
 
-    async def lineage(self) -> str:
-        return (await self._readable_shard()).lineage
-
     async def confirm(self) -> None:
+        """Raise NotPrimary unless this object is still the writer."""
         self._check_fence(await self._readable_shard())
 
     async def open(self, fence: int) -> None:
+        """Become the writer. Raises NotPrimary if the store has seen a higher fence."""
         shard = await self._readable_shard()
         if self._read_fence(shard) > fence:
             raise NotPrimary("a newer writer has opened the store")
@@ -82,16 +60,19 @@ class EmbeddedStore:
         await self._write(shard, {FENCE_ROW: b"%d" % fence})
 
     async def commit(self, rows: Mapping[str, bytes | None]) -> None:
+        """Write rows atomically; None deletes a row. A commit that raises may have been applied."""
         shard = await self._readable_shard()
         self._check_fence(shard)
         await self._write(shard, rows)
 
     async def read(self, keys: Sequence[str]) -> list[bytes | None]:
+        """Return the value of each key, or None if it does not exist."""
         items = _read(await self._readable_shard(), lambda reader: reader.get(self._key, keys))
         values = {item.key: item.value for item in items}
         return [values.get(key) for key in keys]
 
     async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
+        """Return up to `limit` rows whose keys have the prefix and are greater than `after`, in key order."""
         items = _read(await self._readable_shard(), lambda reader: reader.scan(self._key, after + "\0", prefix, limit))
         return [(item.key, item.value) for item in items if item.key != FENCE_ROW]
 

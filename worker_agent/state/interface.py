@@ -83,11 +83,6 @@ class HostedShard(Protocol):
         ...
 
     @property
-    def lineage(self) -> str:
-        """Changes whenever acknowledged writes may have been undone. Moves, splits and failovers keep it."""
-        ...
-
-    @property
     def in_sync_count(self) -> int:
         """The number of in-sync replicas in the current assignment, including this one."""
         ...

@@ -1,4 +1,4 @@
-"""How a parent's journal names its children, so that a cancellation can find them."""
+"""How a parent's journal names its children, so that readers and replays can find them."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
 @lru_cache(1024)
 def compile_schema(schema: str, may_backtrack: bool) -> Callable[[Any], None] | None:
     """Return a function that raises ValueError for a value that does not match, or None for an unusable schema."""
-    import jsonschema_rs  # Only workers that host a dispatcher need it.
+    import jsonschema_rs  # Only workers that hold shards need it.
 
     patterns = jsonschema_rs.FancyRegexOptions() if may_backtrack else jsonschema_rs.RegexOptions()
     try:

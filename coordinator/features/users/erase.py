@@ -60,9 +60,10 @@ async def _note(problems: dict[str, str], place: str, work: Awaitable[Any]) -> A
 
 async def _erase_rows(connection: Connection, user: str, above: int) -> user_pb2.EraseUserResponse:
     request, response = user_pb2.EraseUserRequest(user=user, above=above), user_pb2.EraseUserResponse()
+    call, timeout_s = partial(_call, "EraseUser", request), max(connection.masters.timeout_s, CALL_S_MIN)
     try:
         while not response.generation:
-            response = await _call_primary(connection, user, "EraseUser", request)
+            response = await connection.state_calls.call_primary(key_hash(user), call, timeout_s)
     except (Forbidden, InvalidRequest):
         raise
     except CoordinatorError as error:
@@ -92,8 +93,3 @@ async def _erase_caches(connection: Connection, user: str, problems: dict[str, s
 
 def _call(method: str, request: object, link: WorkerLink, timeout_s: float) -> Any:
     return getattr(UserServiceStub(link.channel), method)(request, timeout=timeout_s, **attribution.call_options())
-
-
-async def _call_primary(connection: Connection, key: str, method: str, request: object) -> Any:
-    timeout_s = max(connection.masters.timeout_s, CALL_S_MIN)
-    return await connection.state_calls.call_primary(key_hash(key), partial(_call, method, request), timeout_s)

@@ -17,7 +17,6 @@ from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
-from coordinator.common.model.shard import Fork
 from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
 from worker_agent.replication import core, follower
@@ -167,16 +166,6 @@ async def test_application_does_not_own_a_restoring_shard(hosting: RecordedShard
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2))
     await hosting.until_serving(True)
     assert hosting.serving == [True, False, True]
-
-
-async def test_only_a_restore_or_a_fork_changes_the_lineage(hosting: RecordedShard) -> None:
-    """A new epoch alone loses no writes."""
-    lineages = [hosting.shard.lineage]
-    moved = replace(ALONE, is_initialized=True, epoch=2)
-    for view in (moved, replace(moved, base_sequence=7), replace(moved, forks=(Fork(ALONE.shard_id, 2, 0, 0),))):
-        hosting.shard.assign(view)
-        lineages.append(hosting.shard.lineage)
-    assert [lineages.index(each) for each in lineages] == [0, 0, 2, 3]
 
 
 async def test_snapshot_does_not_see_later_writes(hosting: RecordedShard) -> None:
