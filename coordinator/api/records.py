@@ -1859,7 +1859,8 @@ class PipelinePosition(Record, proto="task.PipelinePosition"):
     timeout_s: float = 0.0
     """The caller's override for every stage; 0 for each stage's own value."""
     instance_pool: str = ""
-    """The current stage's pool, once a stateless instance has held the stage. See TaskSubmission."""
+    """The current stage's pool, once a stateless instance has held the stage. It limits what the next stage may
+    be."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2294,7 +2295,7 @@ class ScheduleDefinition(Record, proto="schedule.ScheduleDefinition"):
     changed_unix_ms: int = 0
     """When it was written. Set by the cluster."""
     instance_pool: str = ""
-    """See TaskSubmission. Set by the shard."""
+    """If a stateless instance wrote it: the pool of the task that it held. Set by the owner."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -4,7 +4,6 @@ isort:skip_file
 The cluster's secret keys, and the grants that they sign. See features/auth/keys/README.md."""
 
 from collections import abc as _abc
-from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -169,7 +168,6 @@ class Grant(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
-    PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -180,8 +178,6 @@ class Grant(_message.Message):
     """The task."""
     task_name: _builtins.str
     """Its handler."""
-    priority_max: _catalog_pb2.TaskPriority.ValueType
-    """The most urgent class of its children; unspecified for no limit."""
     pool: _builtins.str
     """The pool that it runs in."""
     instance_id: _builtins.str
@@ -196,7 +192,6 @@ class Grant(_message.Message):
         user: _builtins.str = ...,
         task_id: _builtins.str = ...,
         task_name: _builtins.str = ...,
-        priority_max: _catalog_pb2.TaskPriority.ValueType = ...,
         pool: _builtins.str = ...,
         instance_id: _builtins.str = ...,
         expires_unix_ms: _builtins.int = ...,
@@ -204,7 +199,7 @@ class Grant(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "generation", b"generation", "instance_id", b"instance_id", "pool", b"pool", "priority_max", b"priority_max", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "generation", b"generation", "instance_id", b"instance_id", "pool", b"pool", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -109,7 +109,7 @@ class ScheduleDefinition(_message.Message):
     changed_unix_ms: _builtins.int
     """When it was written. Set by the cluster."""
     instance_pool: _builtins.str
-    """See TaskSubmission. Set by the shard."""
+    """If a stateless instance wrote it: the pool of the task that it held. Set by the owner."""
     @_builtins.property
     def timing(self) -> Global___ScheduleTiming:
         """When."""

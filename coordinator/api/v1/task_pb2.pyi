@@ -205,7 +205,6 @@ class TaskSubmission(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
     REMEMBER_S_FIELD_NUMBER: _builtins.int
-    INSTANCE_POOL_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     AFTER_NONCE_FIELD_NUMBER: _builtins.int
     IS_COUNTED_FIELD_NUMBER: _builtins.int
@@ -251,8 +250,6 @@ class TaskSubmission(_message.Message):
     """
     remember_s: _builtins.float
     """With a webhook's credential: how long the idempotency key is recognized, even after its task has been deleted."""
-    instance_pool: _builtins.str
-    """If a stateless instance wrote this schedule's run, delayed child or stage's input: the pool of the task it held."""
     generation: _builtins.int
     """If set, the task fails with UserErased if its user has been erased since this Unix time in ms."""
     after_nonce: _builtins.str
@@ -298,14 +295,13 @@ class TaskSubmission(_message.Message):
         schedule: _builtins.str = ...,
         is_committed: _builtins.bool = ...,
         remember_s: _builtins.float = ...,
-        instance_pool: _builtins.str = ...,
         generation: _builtins.int | None = ...,
         after_nonce: _builtins.str = ...,
         is_counted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "pipeline", b"pipeline"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "instance_pool", b"instance_pool", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -331,7 +327,7 @@ class PipelinePosition(_message.Message):
     timeout_s: _builtins.float
     """The caller's override for every stage; 0 for each stage's own value."""
     instance_pool: _builtins.str
-    """The current stage's pool, once a stateless instance has held the stage. See TaskSubmission."""
+    """The current stage's pool, once a stateless instance has held the stage. It limits what the next stage may be."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission, so that a deployment does not change items in flight."""
@@ -1693,9 +1689,7 @@ class ClassStats(_message.Message):
     SUBMITTED_TOTAL_FIELD_NUMBER: _builtins.int
     STARTED_TOTAL_FIELD_NUMBER: _builtins.int
     STARTED_IN_SLA_TOTAL_FIELD_NUMBER: _builtins.int
-    SUCCEEDED_TOTAL_FIELD_NUMBER: _builtins.int
     FAILED_TOTAL_FIELD_NUMBER: _builtins.int
-    WAIT_S_TOTAL_FIELD_NUMBER: _builtins.int
     SERVICE_S_TOTAL_FIELD_NUMBER: _builtins.int
     priority: _catalog_pb2.TaskPriority.ValueType
     """The class."""
@@ -1717,12 +1711,8 @@ class ClassStats(_message.Message):
     """Tasks whose handler has started."""
     started_in_sla_total: _builtins.int
     """Those that started within the SLA."""
-    succeeded_total: _builtins.int
-    """Successful attempts."""
     failed_total: _builtins.int
     """Failed attempts."""
-    wait_s_total: _builtins.float
-    """Sum of the time from due to the handler's start."""
     service_s_total: _builtins.float
     """Sum of the durations of successful and failed attempts."""
     def __init__(
@@ -1738,14 +1728,12 @@ class ClassStats(_message.Message):
         submitted_total: _builtins.int = ...,
         started_total: _builtins.int = ...,
         started_in_sla_total: _builtins.int = ...,
-        succeeded_total: _builtins.int = ...,
         failed_total: _builtins.int = ...,
-        wait_s_total: _builtins.float = ...,
         service_s_total: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "dead", b"dead", "delayed", b"delayed", "failed_total", b"failed_total", "oldest_ready_s", b"oldest_ready_s", "priority", b"priority", "ready", b"ready", "running", b"running", "service_s_total", b"service_s_total", "started_in_sla_total", b"started_in_sla_total", "started_total", b"started_total", "submitted_total", b"submitted_total", "succeeded_total", b"succeeded_total", "wait_s_total", b"wait_s_total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocked", b"blocked", "dead", b"dead", "delayed", b"delayed", "failed_total", b"failed_total", "oldest_ready_s", b"oldest_ready_s", "priority", b"priority", "ready", b"ready", "running", b"running", "service_s_total", b"service_s_total", "started_in_sla_total", b"started_in_sla_total", "started_total", b"started_total", "submitted_total", b"submitted_total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1828,7 +1816,7 @@ class PoolStats(_message.Message):
     pool: _builtins.str
     """The pool."""
     dispatcher_id: _builtins.str
-    """The worker that hosts the dispatcher."""
+    """The shard worker."""
     balancer: _builtins.str
     """The pool's balancer; empty if each class uses its default."""
     @_builtins.property

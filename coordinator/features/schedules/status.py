@@ -122,7 +122,6 @@ def submission(user: str, name: str, definition: ScheduleDefinition) -> task_pb2
         user=user,
         priority=definition.priority,
         priority_max=definition.priority_max,
-        instance_pool=definition.instance_pool,
         idempotency_key=f"{SYSTEM_PREFIX}schedule/{name}",
         schedule=name,
     )

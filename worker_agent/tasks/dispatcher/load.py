@@ -70,7 +70,6 @@ class LoadMeter:
         totals, is_in_sla = self._totals[entry.priority], waited_ms <= CLASSES[entry.priority].sla_s * 1000
         totals.started_total += 1
         totals.started_in_sla_total += is_in_sla
-        totals.wait_s_total += waited_ms / 1000
         self.observe("wait_time", entry, waited_ms)
         self.observe("sla_percent", entry, 100 * is_in_sla)
 
@@ -90,7 +89,6 @@ class LoadMeter:
             totals.service_s_total += duration_ms / 1000
             self.observe("service_time", entry, duration_ms)
         if succeeded:
-            totals.succeeded_total += 1
             self.observe("tasks_completed", entry, 1)
             self.observe("response_time", entry, _latency_ms(claim, now_ms))
         totals.failed_total += is_retried

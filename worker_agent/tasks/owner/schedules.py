@@ -180,8 +180,8 @@ def _commit(home: Home, rows: Rows, run: TaskSubmission | None, retry_ms: int = 
     verdict = home.evaluate(WriteRequest(user=home.name, mutations=mutations, include_hidden=True))
     if isinstance(verdict, Accept):
         if run is not None:
-            if run.instance_pool:
-                admission.check_instance(run.name, run.instance_pool, owner.context.catalog, owner.settings)
+            if rows.definition and (pool := rows.definition.instance_pool):
+                admission.check_instance(run.name, pool, owner.context.catalog, owner.settings)
             owner.accept(run)
         home.apply(verdict)
         if old_ms:

@@ -193,8 +193,7 @@ class Callers:
         if definition and peer and peer.role is Role.INSTANCE:
             # It can take a task that a shard worker has registered, without registering anything itself.
             require_cross_user(holder, definition, self._settings.pool(grant.pool))
-        limit = model.CLASSES[grant.priority_max].name if grant.priority_max else ""
-        scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user), limit)
+        scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user))
         return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation)
 
 

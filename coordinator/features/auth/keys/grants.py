@@ -45,7 +45,6 @@ class Grants:
             task_id=task.id,
             task_name=task.name,
             pool=task.pool,
-            priority_max=task.priority_max,
             generation=generation,
             instance_id=instance_id,
             expires_unix_ms=now_ms + self._ttl_ms,
