@@ -418,7 +418,7 @@ class Owner:
 
     def _queue(self, entry: LiveTask) -> None:
         self._unarmed.append(entry)
-        if entry.due_ms <= self.clock.wall_ms():
+        if entry.due_ms <= self.clock.wall_ms() and not entry.is_suspended:  # Only `place` ends a wait.
             self.release(entry)
             return
         self.move(entry, Phase.SUSPENDED if entry.is_suspended else Phase.DELAYED)

@@ -188,3 +188,14 @@ def test_replays_of_an_endless_loop_take_linear_time() -> None:
     request = Wait("committed", 1, [], [])
     replayed = sum(entries for entries in range(0, 3 * 17_520, 3) if resident_s(request, entries, 0) < 1800)
     assert replayed < 1_000_000
+
+
+def test_a_wait_that_ends_during_a_failover_leaves_no_timer_behind(fleet: Fleet) -> None:
+    """The head of a line stays in memory while it awaits a child, and has a timer for asking about that child."""
+    parent = fleet.submit("chat", user="ann")
+    fleet.assigned[0].suspend(1, children=[fleet.assigned[0].child(delay_s=DAY_S)])
+    fleet.clock.advance(2)
+    fleet.failover()
+    fleet.wait(5)
+    assert fleet.finish() == parent
+    assert (fleet.states(parent), fleet.assigned) == ("succeeded", [])
