@@ -75,10 +75,11 @@ class Intake:
                 model.task_hash(task.parent_id)
         if not tasks:
             return []
-        owner = await self._owners.at(key_hash(model.home_of(tasks[0])))
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
         callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks", terms)
         policy = await self._quotas.policy_cache.get()
+        # Last, because a router retries NotPrimary for the first submission only if the whole call fails with it.
+        owner = await self._owners.at(key_hash(model.home_of(tasks[0])))
         outcomes: dict[int, SubmitOutcome] = {}
         gateways: dict[int, str] = {}
         events: list[int] = []
