@@ -114,7 +114,7 @@ class Attempt(Claim):
         self._unsaved_bytes = self._held_reply_bytes = 0
         self._blocked: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
-        self._ended_ids: set[str] | None = None
+        self._ended_ids: set[str] = set()
         """Tasks of other homes whose end it has been told of."""
         self._has_waited = self._must_yield = False
         entry.attempt = instance.claims[self.id] = self
@@ -289,7 +289,7 @@ class Attempt(Claim):
                 self._letter(watch=task_id)
             except CoordinatorError:  # Waking it later would tell it when another user's task has ended.
                 return True
-            return task_id in (self._ended_ids or ())
+            return task_id in self._ended_ids
         row = self.owner.row(self.home, task_id)
         return row is None or self.owner.current(self.home, row).task.state in model.FINAL_STATES
 
@@ -557,13 +557,11 @@ class Attempt(Claim):
                 query.user, query.include_hidden = home.user, True
                 if isinstance(query, ReadRequest):
                     writes.check_read(query)
-                    is_allowed = all(map(_is_own_key, query.keys))
+                    if not all(map(_is_own_key, query.keys)):
+                        raise Forbidden("a task may read only its user's state")
                 else:
                     query.include_hidden = query.prefix == SCHEDULE_PREFIX
                     writes.check_scan(query)
-                    is_allowed = True
-                if not is_allowed:
-                    raise Forbidden("a task may read only its user's state")
                 home.later(self._read_state, number, query)
             case "steps_after":
                 self._reply(number, AttemptReply(entries=home.read_log(self.row, STEPS, request.steps_after)))
@@ -696,9 +694,7 @@ class Attempt(Claim):
 
     def ask_again(self, task_id: str) -> None:
         """Ask about a task that may have ended."""
-        if not task_id.startswith(f"{self.home.hash:016x}"):
-            self._ended_ids = self._ended_ids or set()
-            self._ended_ids.add(task_id)
+        self._note_end(task_id)
         if task_id in self.awaited:
             with suppress(CoordinatorError):
                 self._watch(self._letter(watch=task_id, run_unix_ms=self.task.run_unix_ms))
@@ -706,11 +702,13 @@ class Attempt(Claim):
     def on_watched(self, task_id: str, reply: AttemptReply) -> None:
         """Take the answer about an awaited task: its outcome, an error, or nothing yet."""
         if self.is_current and (reply.tasks or reply.HasField("error")):
-            if not task_id.startswith(f"{self.home.hash:016x}"):
-                self._ended_ids = self._ended_ids or set()
-                self._ended_ids.add(task_id)
+            self._note_end(task_id)
             for number in self.awaited.pop(task_id, ()):
                 self._reply(number, reply)
+
+    def _note_end(self, task_id: str) -> None:
+        if not task_id.startswith(f"{self.home.hash:016x}"):
+            self._ended_ids.add(task_id)
 
     def note_recheck(self, now_s: float) -> None:
         """Set the time of the next question about the awaited tasks."""

@@ -148,7 +148,8 @@ class Scheduler:
         """Fail a run that can never be accepted. Keep any other due."""
         rows, now_ms = self._driver.apply(read_rows, home, name), home.owner.clock.wall_ms()
         # The advice of UnknownTask names tasks that the user's token may not know of.
-        reason = f"{type(refusal).__name__}: {str(refusal).partition(';')[0] if isinstance(refusal, UnknownTask) else refusal}"
+        problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
+        reason = f"{type(refusal).__name__}: {problem}"
         rows, run = await self._advance(home, rows)
         status, retry_ms = rows.status, 0
         if run is not None and isinstance(refusal, InvalidRequest | Forbidden):

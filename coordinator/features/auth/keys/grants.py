@@ -1,7 +1,7 @@
 """Grants: an owner's signed statement that an instance holds a task. No I/O.
 
-A stateless instance has no authority of its own. It shows the grant of an attempt to reach that user's blobs and quotas.
-The owner sends one with each assignment, and a new one every lease while the attempt runs. The signed form is a
+A stateless instance has no authority of its own. It shows the grant of an attempt to reach that user's blobs and
+quotas. The owner sends one with each assignment, and a new one every lease while the attempt runs. The signed form is a
 serialized `Grant` followed by its HMAC-SHA256.
 """
 
