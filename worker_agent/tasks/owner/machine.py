@@ -751,8 +751,8 @@ class Owner:
                 home.put(f"{TIMER_PREFIX}{row.timer_unix_ms:014d}/{name}", None)
             if new_ms:
                 home.put(f"{TIMER_PREFIX}{new_ms:014d}/{name}", b"")
-                self.arm(home, new_ms)
             row.timer_unix_ms = new_ms
+        self.arm(home, new_ms or math.inf)  # Even an unchanged timer may just have fired.
 
     def arm(self, home: Home, at_ms: float) -> None:
         """Look at a home's timer rows no later than this."""
