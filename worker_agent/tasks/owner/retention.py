@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.common.model.keys import TIMER_PREFIX
+from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
 from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS, REPLAYABLE_STATES
 from worker_agent.state.limits import journal_bytes
 from worker_agent.tasks.owner.rows import INDEX, LOG, PAGE_ROWS, RELATIVES, TASK, Home, index_key, log_prefix, token_of
@@ -183,7 +183,8 @@ async def released_holders(
 def is_unused(home: Home) -> bool:
     """Return whether a home that has just been measured can leave memory."""
     is_busy = home.is_writing or home.followers or home.visits or home.destinations or home.generation.is_erasing
-    return not (is_busy or home.stored_bytes or home.live_bytes or home.timer_ms < math.inf)
+    # The size is an estimate, and the rows of a home that is not in memory are never looked for.
+    return not (is_busy or home.stored_bytes or home.timer_ms < math.inf or home.keys(JOURNAL_PREFIX, 1))
 
 
 def _stages(home: Home, row: TaskRow) -> list[TaskRow]:
