@@ -70,7 +70,7 @@ class Oracle:
         assert not self._is_erasing(user) or set(puts) <= {GENERATION_KEY}, f"{user} is written during its erasure"
         self.rows.apply(record, self.rows.applied() + 1)
         if GENERATION_KEY in puts:
-            assert self._is_erasing(user) or list(self.rows.items[user]) == [GENERATION_KEY], f"{user} keeps rows"
+            assert self._is_erasing(user) or list(self.rows.rows[user]) == [GENERATION_KEY], f"{user} keeps rows"
             for known in (each for each in self.tasks.values() if each.row.task.user == user):
                 known.is_erased = True
                 self.unfinished.pop(known.row.task.id, None)
@@ -93,7 +93,7 @@ class Oracle:
     def _on_row(self, home: str, row: TaskRow) -> None:
         task = row.task
         if (known := self.tasks.get(task.id)) is None:
-            arguments = task.arguments or self.rows.items[home][rows.log_prefix(row) + rows.ARGUMENTS].value.decode()
+            arguments = task.arguments or self.rows.rows[home][rows.log_prefix(row) + rows.ARGUMENTS].value.decode()
             known = Known(self._scripts.of(arguments), TaskRow())
             runs = [each for each in self.unfinished.values() if task.schedule and each.script is known.script]
             assert not runs, f"the runs of schedule {task.schedule} overlap"
@@ -143,9 +143,9 @@ class Oracle:
 
     def check_rows(self) -> None:
         """Check that the indexes, timers and totals agree with the tasks' rows."""
-        for user in (each for each in self.rows.items if not self._is_erasing(each)):
+        for user in (each for each in self.rows.users() if not self._is_erasing(each)):
             live, resting = (
-                [TaskRow.FromString(each.value) for each in self.rows.scan(user, "", prefix)]
+                [TaskRow.FromString(each.value) for each in self.rows.scan(user, "", prefix, 1 << 30)]
                 for prefix in (rows.LIVE, rows.TASK)
             )
             assert len({row.task.id for row in live + resting}) == len(live + resting), "a task has two rows"

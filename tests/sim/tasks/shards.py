@@ -7,74 +7,32 @@ while, with the rows that it had. It can neither commit nor confirm a read.
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
-from itertools import islice, takewhile
+from collections.abc import Callable
 
 from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.common.model.errors import CorruptData, OutcomeUnknown
 from coordinator.common.model.keys import key_hash
 from tests.sim.tasks.processes import Process
-from worker_agent.storage.interface import StateItem, UserSize
-
-LAST = "\U0010ffff" * 5
+from worker_agent.sdk.in_memory.shard import MemoryShard
 
 
-class Rows:
-    """The part of `Reader` that owners use. ModelStore sorts a user's keys for each read, which is too slow here."""
-
-    transaction = nullcontext
-
-    def __init__(self) -> None:
-        self.items: dict[str, dict[str, StateItem]] = {}
-        self._keys: dict[str, list[str]] = {}
-        self._version = 0
+class Rows(MemoryShard):
+    """The rows of a replica, or of the whole cluster."""
 
     def apply(self, record: Effects, version: int) -> None:
-        self._version = version
-        items, keys = self.items.setdefault(record.user, {}), self._keys.setdefault(record.user, [])
-        for effect in record.effects:
-            if effect.HasField("value"):
-                if effect.key not in items:
-                    insort(keys, effect.key)
-                items[effect.key] = StateItem(effect.key, effect.value, version)
-            elif items.pop(effect.key, None):
-                del keys[bisect_left(keys, effect.key)]
+        self._sequence = version - 1
+        self.write(record.user, {each.key: each.value if each.HasField("value") else None for each in record.effects})
 
     def copy(self, lo: int, hi: int) -> Rows:
         part = Rows()
-        part._version = self._version
-        for user in (each for each in self.items if lo <= key_hash(each) < hi):
-            part.items[user], part._keys[user] = dict(self.items[user]), list(self._keys[user])
+        for user in (each for each in self.rows if lo <= key_hash(each) < hi):
+            part.rows[user], part._keys[user] = dict(self.rows[user]), list(self._keys[user])
+        part._bytes, part._sequence = self._bytes.copy(), self._sequence
         return part
 
-    def applied(self) -> int:
-        return self._version
-
-    def users(self, after: str, limit: int) -> list[str]:
-        return sorted(user for user, items in self.items.items() if items and user > after)[:limit]
-
-    def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
-        return list(filter(None, map(self.items.get(user, {}).get, keys)))
-
-    def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
-        start = bisect_left(keys := self._keys.get(user, []), max(prefix, from_key))
-        return list(takewhile(lambda key: key.startswith(prefix), islice(keys, start, start + limit)))
-
-    def scan(self, user: str, from_key: str = "", prefix: str = "", limit: int = 1 << 30) -> list[StateItem]:
-        return self.get(user, self.keys(user, limit, prefix, from_key))
-
-    def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
-        return [each for each in reversed(self.scan(user, "", prefix)) if each.key < before_key][:limit]
-
-    def size(self, user: str) -> UserSize:
-        return self.size_before(user, LAST)
-
-    def size_before(self, user: str, end_key: str) -> UserSize:
-        sizes = [len(key) + len(each.value) for key, each in self.items.get(user, {}).items() if key < end_key]
-        return UserSize(len(sizes), sum(sizes))
+    def users(self, after: str = "", limit: int = 1000) -> list[str]:
+        return sorted(user for user, items in self.rows.items() if items and user > after)[:limit]
 
 
 class Primary:

@@ -103,7 +103,7 @@ class World(Kernel):
 
     def _task_rows(self) -> list[str]:
         """A one-time schedule keeps its status and a timer for a day, to show its last run."""
-        keys = [key for user in self.oracle.rows.items for key in self.oracle.rows.keys(user, 1000, JOURNAL_PREFIX)]
+        keys = [key for user in self.oracle.rows.users() for key in self.oracle.rows.keys(user, 1000, JOURNAL_PREFIX)]
         return [key for key in keys if not key.startswith(SCHEDULE_STATUS_PREFIX) and not _is_tomorrow(key)]
 
     def _check_memory(self) -> None:
