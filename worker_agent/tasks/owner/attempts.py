@@ -171,7 +171,7 @@ class Attempt(Claim):
             sent.timeout_s = min(task.timeout_s, lifecycle.time_left_s(task, now_ms))
         if task.trace_context:
             sent.trace_context.update(task.trace_context)
-        if self.number > 1 or task.signals:
+        if self.number > 1 or task.signals or row.HasField("interruption"):
             sent.isolate, sent.restarts, sent.steps, sent.outputs = task.isolate, task.restarts, row.steps, task.outputs
             sent.notice.CopyFrom(self._notice())
             if row.log_bytes <= INLINE_JOURNAL_BYTES:

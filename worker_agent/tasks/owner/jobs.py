@@ -181,6 +181,8 @@ class Jobs:
             apply(retention.measure, home)
             if retention.is_unused(home):
                 owner.drop_home(home)
+            elif not home.stored_bytes:  # No task's end will bring it here again.
+                home.sweep_ms = now_ms + retention.ttl_ms(home, "done")
 
 
 async def connect(address: str) -> str:
