@@ -192,8 +192,8 @@ def short_results(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.mark.behaviour
 @pytest.mark.full
-def test_journals_outlast_expired_records(tmp_path: Path) -> None:
-    """The records of two children expire. Nothing runs twice."""
+def test_the_children_of_a_dead_letter_outlast_other_results(tmp_path: Path) -> None:
+    """Nothing runs twice when it is replayed."""
     with app_cluster(tmp_path, APP, workers=1, change=short_results) as cluster:
         client = cluster.client()
         orders = [Effects(tmp_path / name) for name in ("waited", "unwaited")]
@@ -201,7 +201,9 @@ def test_journals_outlast_expired_records(tmp_path: Path) -> None:
             client.tasks.submit("order", each.arguments | {"waits": each is orders[0]}, user="buyer") for each in orders
         ]
         children = [client.tasks.handle(parent.wait(WAIT_S).error.split()[-1]) for parent in parents]
-        wait_until(lambda: all(map(has_expired, children)), "the children's records expire")
+        assert [each.result(WAIT_S) for each in children] == [1, 1]
+        later = client.tasks.submit("pay", Effects(tmp_path / "later").arguments | {"fails_first": False}, user="buyer")
+        wait_until(lambda: has_expired(later), "a later result expires")
         assert client.queues.replay([parent.id for parent in parents]) == 2
         assert [parent.result(WAIT_S) for parent in parents] == [1, 1]
         assert [each.read() for each in orders] == [["paid"], ["paid"]]
