@@ -28,6 +28,5 @@ def test_a_turn_has_no_further_messages_or_commits(tmp_path: Path) -> None:
             wait_until(lambda: not any(pool.running for pool in client.pools.list()), "the task has left")
             commits.append(client.state.put("probe", "key", b"").version - before - 1)
         assert requests == {"ReadState": 1, "StartStep": 1, "Append": 3}
-        # The submission with its claim, three steps and the outcome. The finished record shares the next submission's
-        # commit if that comes soon. The minimum leaves out background writes.
-        assert 5 <= min(commits) <= 6
+        # The submission with its claim, three steps and the outcome. The minimum leaves out background writes.
+        assert min(commits) == 5
