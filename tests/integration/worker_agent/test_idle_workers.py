@@ -27,7 +27,8 @@ WINDOW_S = 6.0
 WORKER_TIMERS = {
     "SessionDriver._set_timer",
     "Shards._renew_leases",
-    "DispatcherStream._keep_lease",
+    "Streams._attach",
+    "Streams._follow_map",
     "InstanceQuotas.keep_renewing",
     "HealthProbes._repeat",
     "StallMonitor._tick",
