@@ -310,7 +310,9 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
             for path, name in (("child", admin), ("check", admin), ("pipeline", chain)):
                 child = {"name": name, "user": user, "idempotency_key": path, "is_check": path == "check"}
                 errors[path] = hostile.ask(child={"submission": child}).error.message
-            schedule = schedule_pb2.ScheduleDefinition(task=admin, arguments="{}", timing={"every_ms": 1000})
+            schedule = schedule_pb2.ScheduleDefinition(
+                task=admin, arguments="{}", timing=schedule_pb2.ScheduleTiming(every_ms=1000)
+            )
             assert hostile.write(changes={"schedules": {"s": schedule.SerializeToString()}}) == ""
             hostile.succeed("{}")
             errors["result"] = item.get().error
@@ -499,7 +501,7 @@ def test_random_frames_restart_no_owner(cluster: LocalCluster, thief: Joined, us
                         pass
             client.tasks.list(name=name, limit=5)
             client.tasks.handle(task_id).cancel()
-    for handle in map(client.tasks.handle, seen):
+    for handle in (client.tasks.handle(each) for each in seen):
         handle.get(load=False)
         list(handle.steps())
     client.pools.list()
