@@ -128,7 +128,7 @@ class Owner:
         self._parked: list[Entry] = []
         self._telling: deque[tuple[Home, str]] = deque()
         self._ticks = itertools.count()
-        self._sequence = 0
+        self._sequence = 1000 * self.clock.wall_ms()
 
     # Taking over and giving up
 
@@ -344,7 +344,7 @@ class Owner:
 
     def _add(self, entry: LiveTask, row: TaskRow) -> None:
         home, task = entry.home, row.task
-        entry.sequence = task.sequence = self.next_sequence()
+        entry.sequence = task.sequence = self.next_sequence(task.submitted_unix_ms)
         if len(task.arguments) > INLINE_CHARS:
             home.put(log_prefix(row) + ARGUMENTS, arguments := task.arguments.encode())
             row.log_bytes, task.arguments = len(arguments), ""
@@ -352,9 +352,9 @@ class Owner:
         self.dispatcher.pool(task.pool).on_submitted(entry)
         self.place(home, row)
 
-    def next_sequence(self) -> int:
-        """Return a number above all earlier ones, which is about the time in microseconds."""
-        self._sequence = max(self._sequence + 1, self.clock.wall_ms() * 1000)
+    def next_sequence(self, at_ms: int = 0) -> int:
+        """Return a number above all earlier ones, and at least `at_ms` in microseconds, so that it indexes times."""
+        self._sequence = max(self._sequence + 1, 1000 * at_ms)
         return self._sequence
 
     def note_sequence(self, sequence: int) -> None:
