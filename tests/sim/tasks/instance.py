@@ -202,7 +202,7 @@ class Handler:
         return int(self._journal[key])
 
     async def _wait(self, activity: Activity, until_ms: int, signals: list[str], children: list[str]) -> list[Signal]:
-        stay_s = self._world.rng.choice((0, 0.2, 5))
+        stay_s = self._world.rng.choice((0, 0.2, 5, 5))
         if (wakeup := await self._pause.wait(Wait(activity, until_ms, signals, children), stay_s)).must_suspend:
             raise _Ended("SUSPENDED", wait=self._pause.condition)
         return wakeup.signals

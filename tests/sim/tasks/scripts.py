@@ -91,7 +91,7 @@ class Scripts(list[Script]):
         if name in ("work", "turn") and not is_simple:
             if script.is_cancelled and rng.random() < 0.7:
                 add(("hang", None))
-            elif rng.random() < 0.4 and not parent:
+            elif rng.random() < 0.6 and not parent:
                 for number in range(SIGNALS):
                     script.operations += [("listen", number), (rng.choice(("count", "step")), 0.05)]
             elif rng.random() < 0.2:

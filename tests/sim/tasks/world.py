@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from coordinator.api.v1.catalog_pb2 import ON_BUSY_INTERRUPT
+from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.api.v1.session_pb2 import LeaseGrant
 from coordinator.api.v1.state_pb2 import LogChange, Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TaskOutput, TaskSignal, TaskSubmission, TaskUpdate
@@ -59,6 +60,8 @@ class World(Kernel):
         self.shards: list[Primary] = []
         self._routes: list[tuple[int, int, Worker]] = []
         self._callers = 0
+        self._faults: list[str] = []
+        self._aimed_share = 0.0
         for index, worker in enumerate(self.workers.values()):
             self._serve(index * HASH_SPACE // 3, (index + 1) * HASH_SPACE // 3, worker)
 
@@ -80,7 +83,8 @@ class World(Kernel):
     def play(self) -> None:
         """Run random scripts under random faults, and check everything once the cluster has become quiet."""
         rng = self.rng
-        self.trouble, kinds = rng.choice((0, 0.01, 0.05)), rng.sample(FAULTS, rng.randint(2, len(FAULTS)))
+        self.trouble, self._aimed_share = rng.choice((0, 0.01, 0.05)), rng.choice((0.01, 0.1))
+        self._faults = rng.sample(FAULTS, rng.choice((1, 2, 4, len(FAULTS))))
         users = rng.sample((*USERS, ""), rng.randint(2, 6))
         for _ in range(30):
             self.at(
@@ -88,8 +92,8 @@ class World(Kernel):
             )
         for _ in range(10):
             self.at(rng.uniform(0, BUSY_S), partial(self.start, self._count, rng.choice(USERS)))
-        for _ in range(rng.choice((5, 15, 40))):
-            self.at(rng.uniform(0, BUSY_S), partial(self._fault, rng.choice(kinds)))
+        for _ in range(rng.choice((3, 10, 30))):
+            self.at(rng.uniform(0, BUSY_S), partial(self._fault, rng.randrange(HASH_SPACE)))
         self.run_for(BUSY_S)
         self.trouble = 0
         while self.now_s < SETTLE_S_MAX and (self._callers or self._task_rows()):
@@ -230,10 +234,16 @@ class World(Kernel):
         if (worker := worker or (self.rng.choice(up) if up else None)) is None:
             return self.after(0.5, partial(self._serve, lo, hi))
         self.note(f"{worker.id} serves {lo:016x} to {hi - 1:016x}")
-        self.shards.append(shard := Primary(worker, lo, hi, self.oracle.rows.copy(lo, hi), self.oracle.commit))
+        self.shards.append(shard := Primary(worker, lo, hi, self.oracle.rows.copy(lo, hi), self._commit))
         self.shards.sort(key=lambda each: each.lo)
         self._routes.append((lo, hi, worker))
         worker.loop.call_soon(worker.serve, shard)
+
+    def _commit(self, record: Effects) -> int:
+        """Aim faults at the moment between a commit and its effects, which random times would seldom hit."""
+        if self.now_s < BUSY_S and self.rng.random() < self._aimed_share:
+            self.after(self.rng.choice((0, 0.002)), partial(self._fault, key_hash(record.user)))
+        return self.oracle.commit(record)
 
     def _replace(self, old: list[Primary], *cuts: int) -> None:
         """Fail over, move, split or merge. The old primaries may learn of it much later."""
@@ -247,11 +257,11 @@ class World(Kernel):
             self.after(self.rng.choice((0, 0.01, 0.5, 2)), partial(self._serve, lo, hi))
         self.oracle.check_rows()
 
-    def _fault(self, kind: str) -> None:
-        rng, duration_s = self.rng, self.rng.choice((0.1, 1, 3, 7))
-        if not self.shards:
+    def _fault(self, place: int) -> None:
+        if not (shard := next((each for each in self.shards if each.lo <= place < each.hi), None)):
             return
-        shard, instance = rng.choice(self.shards), rng.choice(list(self.instances.values()))
+        rng, kind, duration_s = self.rng, self.rng.choice(self._faults), self.rng.choice((0.1, 0.1, 1, 3, 7))
+        instance = rng.choice(list(self.instances.values()))
         worker = self.workers[shard.worker.id]
         self.note(f"fault: {kind}, with {worker.id} at {shard.lo:016x}, {instance.id} and {duration_s} s")
         if kind == "move":
