@@ -17,6 +17,8 @@ SLACK_S = 0.002
 IDLE_AFTER_S = 5.0
 IDLE_INTERVAL_S = 10.0
 """The default interval of metrics."""
+PACE_S = 0.02
+"""Streamed output waits up to this long for more at each hop, because a frame costs as much as ten tokens."""
 
 _origins_s: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
 """Each event loop counts from its first use, so that the processes of one machine do not all wake together."""
@@ -33,6 +35,21 @@ def until_tick_s(interval_s: float) -> float:
 async def next_tick(interval_s: float) -> None:
     """Sleep for `until_tick_s(interval_s)`."""
     await asyncio.sleep(until_tick_s(interval_s))
+
+
+class PacedEvent(asyncio.Event):
+    """Wakes the writer of a stream: at once, or at the next tick for what can share a frame."""
+
+    _timer: asyncio.TimerHandle | None = None
+
+    def set_soon(self) -> None:
+        """Set the event at the next tick of `PACE_S`."""
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(until_tick_s(PACE_S), self._on_tick)
+
+    def _on_tick(self) -> None:
+        self._timer = None
+        self.set()
 
 
 class Activity:

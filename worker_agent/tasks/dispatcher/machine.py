@@ -14,7 +14,7 @@ from random import Random
 
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
-from coordinator.features.tasks.model import CLASSES
+from coordinator.features.tasks.model import CLASSES, Priority
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.instances import Instance
 from worker_agent.tasks.dispatcher.pool import Pool, add_count
@@ -88,7 +88,7 @@ class Dispatcher:
         pool = self.pool(name)
         self.resting[key] += change
         if kind == "delayed":
-            pool.count_queued(CLASSES[int(priority)].queue, user, change)
+            pool.count_queued(CLASSES[Priority(int(priority))].queue, user, change)
 
     # Instances
 

@@ -60,7 +60,8 @@ class Stream:
     """One connection to a shard worker. `wake` is called whenever `Holder.take_frame` has something."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.wake = wake
+        self.wake = self.wake_lazily = wake
+        """The latter is called for writes that nothing waits for."""
         self.held: dict[int, Held] = {}
         self.messages: deque[tuple[AttemptMessage, int]] = deque()
         self.assignments = Counter[str]()
@@ -355,7 +356,7 @@ def _send(stream: Stream | None, message: AttemptMessage) -> int:
     size_bytes = message.ByteSize()
     if stream:
         stream.messages.append((message, size_bytes))
-        stream.wake()
+        (stream.wake_lazily if message.write.is_lazy else stream.wake)()
     return size_bytes
 
 

@@ -15,7 +15,7 @@ from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.ticks import next_tick
+from coordinator.common.runtime.ticks import PacedEvent, next_tick
 from worker_agent.tasks.executor.holder import CHECK_S, Holder, Stream
 
 MAP_CHECK_S = 1.0
@@ -95,9 +95,10 @@ class Streams:
     async def _attach(self, address: str, backoff: Backoff) -> None:
         """Run one connection, and raise the CoordinatorError that ends it."""
         link = await self._calls.connect(address, self._calls.clock(MAP_TIMEOUT_S))
-        call, has_frame = link.dispatch.Attach(), asyncio.Event()
+        call, has_frame = link.dispatch.Attach(), PacedEvent()
         link.streams += 1
         stream = self._holder.connect(has_frame.set)
+        stream.wake_lazily = has_frame.set_soon
         reader = asyncio.create_task(self._read(call, stream, address, backoff))
         writer = asyncio.create_task(self._write(call, stream, has_frame))  # If it fails, the reader gets the status.
         try:
@@ -123,10 +124,11 @@ class Streams:
         assert frame is not None
         frame.hello.CopyFrom(self._hello)
         while True:
-            if frame is None:
-                await has_frame.wait()
-            else:
+            if stream.messages:  # They did not fit.
+                has_frame.set()
+            if frame is not None:
                 await call.write(frame)
+            await has_frame.wait()
             has_frame.clear()
             frame = self._holder.take_frame(stream)
 

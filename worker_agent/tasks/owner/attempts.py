@@ -438,8 +438,8 @@ class Attempt(Claim):
                 index = self.task.outputs + len(self.outputs)
                 self.hidden_from, self.row.has_retractions = min(self.hidden_from, index), True
                 self.home.put(f"{log_prefix(self.row)}{RETRACTIONS}{index:08x}", entry.value.encode())
-        if self.home.followers:
-            self.owner.notify(self.home, self.task.id)
+        for follower in self.home.followers.get(self.task.id, ()):
+            follower.on_output()
 
     def _show_retractions(self, until: int) -> None:
         prefix = log_prefix(self.row) + RETRACTIONS

@@ -516,7 +516,7 @@ class Owner:
                 self.move(entry, phase)
 
     def notify(self, home: Home, task_id: str) -> None:
-        """Tell a task's followers that it has new output or has changed."""
+        """Tell a task's followers that it has changed."""
         for follower in list(home.followers.get(task_id, ())):
             follower.on_change()
 

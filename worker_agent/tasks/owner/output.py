@@ -33,7 +33,8 @@ class Follower:
         """`after` is None for a reader that wants only the final record."""
         self.home = home
         self._owner = home.owner
-        self._wake = wake
+        self._wake = self.wake_lazily = wake
+        """The latter is called for new output."""
         self._item_id = self._task_id = row.task.id
         self._summary = Task(id=row.task.id, name=row.task.name, user=row.task.user, priority=row.task.priority)
         self._after = after
@@ -55,11 +56,16 @@ class Follower:
         return self._end is not None
 
     def on_change(self) -> None:
-        """Take note of new output or a new state. Call it once at first."""
+        """Take note of a new state. Call it once at first."""
         if self._after is not None:
             self._wake(self)
         elif not self._is_ending:
             self.pull(TaskUpdate())
+
+    def on_output(self) -> None:
+        """Take note of output that has just arrived."""
+        if self._after is not None:
+            self.wake_lazily(self)
 
     def close(self) -> None:
         """Stop following."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from coordinator.api.v1.task_pb2 import FollowTasksRequest, FollowTasksResponse, TaskCredential, TaskSubscription
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
 from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.ticks import PacedEvent
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
@@ -43,7 +44,7 @@ class FollowStream:
         self._followers: dict[int, Follower] = {}
         self._due: dict[Follower, None] = {}
         self._refusals = FollowTasksResponse()
-        self._has_news = asyncio.Event()
+        self._has_news = PacedEvent()
 
     async def serve(
         self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
@@ -71,6 +72,10 @@ class FollowStream:
     def _wake(self, follower: Follower) -> None:
         self._due[follower] = None
         self._has_news.set()
+
+    def _wake_lazily(self, follower: Follower) -> None:
+        self._due[follower] = None
+        self._has_news.set_soon()
 
     async def _read(self, requests: AsyncIterator[FollowTasksRequest]) -> None:
         async for request in requests:
@@ -105,6 +110,7 @@ class FollowStream:
         follower = self._followers[sent.number] = Follower(
             home, row, sent.after if sent.HasField("after") else None, self._wake
         )
+        follower.wake_lazily = self._wake_lazily
         checked_s = self._loop.time() if sent.credential.HasField("token") else math.inf
         self._subscriptions[follower] = _Subscription(sent.number, caller, sent.credential, method, checked_s)
         follower.on_change()

@@ -233,9 +233,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def _list(
         self, owners: list[Owner], request: task_pb2.ListTasksRequest, caller: Caller
     ) -> task_pb2.ListTasksResponse:
-        page: task_pb2.ListTasksResponse = task_pb2.ListTasksResponse(ranges=ranges_of(owners))
+        page = task_pb2.ListTasksResponse(ranges=ranges_of(owners))
         steps = queries.list_tasks(owners, request, caller.scope, page)
-        while self._driver.apply(next, steps, page) is not page:
+        while self._driver.apply(lambda: next(steps, True)) is None:
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
                 raise NotPrimary("a shard has got another owner during the listing")
