@@ -14,6 +14,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
+from tests.support.fakes.dispatcher import IdleDispatcher
 from worker_agent.agent import ASSIGNMENT_FILE, HANDOFF_TIMEOUT_S, STORES_DIRECTORY
 from worker_agent.session.assignments import AssignmentTracker, decode
 from worker_agent.session.cluster_clock import ClusterClock
@@ -99,7 +100,12 @@ class Agent:
             assignment_path=assignment_path,
             metrics=self._metrics,
             reporter=MetricsReporter(
-                worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0, lambda: 0, HistogramReporter(worker, [])
+                worker,
+                RecordedMetrics(worker.monotonic()),
+                IdleDispatcher(),
+                lambda: 0,
+                lambda: 0,
+                HistogramReporter(worker, []),
             ),
             digests=LeaderDigests(),
             credentials=None,

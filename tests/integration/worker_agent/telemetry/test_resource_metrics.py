@@ -13,6 +13,7 @@ import pytest
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.monitoring.registry import METRICS, Subject
+from tests.support.fakes.dispatcher import IdleDispatcher
 from worker_agent.sdk import metrics
 from worker_agent.telemetry.cgroups import read_limits
 from worker_agent.telemetry.histograms import HistogramReporter
@@ -91,7 +92,7 @@ def test_recorded_rates_fall_to_zero_and_means_to_no_data() -> None:
 
 def test_samples_are_repeated_only_for_a_new_session() -> None:
     reporter = MetricsReporter(
-        ManualClock(), RecordedMetrics(0), list, lambda: 0, lambda: 0, HistogramReporter(ManualClock(), [])
+        ManualClock(), RecordedMetrics(0), IdleDispatcher(), lambda: 0, lambda: 0, HistogramReporter(ManualClock(), [])
     )
     for sequence in (1, 2, 1):
         reporter.on_heartbeat(heartbeat := Heartbeat(sequence=sequence))
