@@ -73,10 +73,10 @@ class Scope:
             raise Forbidden("the submission has no user; pass `user`, or create the token with --allow-no-user")
         if name and not self.lists(name):
             allowed = ", ".join(sorted(self.tasks or ())) or "none"
-            raise Forbidden(f"the token may not submit {name[:100]!r}; its tasks: {allowed}")
+            raise Forbidden(f"the caller may not submit {name[:100]!r}; the tasks of its token or source: {allowed}")
         if priority and priority < self.priority_max:
             raise Forbidden(
-                f"priority {priority} is above the limit of the caller's token; use {self.priority_max} to P6"
+                f"priority {priority} is above the limit of the caller's token or source; use {self.priority_max} to P6"
             )
 
     def narrow(self, other: Scope) -> Scope:
