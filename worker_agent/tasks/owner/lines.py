@@ -33,6 +33,8 @@ PAGE_BYTES = 256 << 10
 PAGE_BLOB_BYTES = 64 << 20
 """The same for large arguments, which the handler downloads."""
 OFFSET_MAX = 1 << 29
+UNSTORED_OUTPUTS_MAX = 50_000
+"""A handler waits once 512 KiB of its output are not stored, and a value takes over 11 bytes."""
 
 
 class LiveTask(Entry):
@@ -55,8 +57,9 @@ class Line:
         self.name = name
         self.tasks: OrderedDict[LiveTask, None] = OrderedDict()
         self.names = Counter[str]()
-        self.reserved: dict[LiveTask, None] = {}
-        """The messages that the head has taken and not committed."""
+        self.reserved: dict[LiveTask, int] = {}
+        """The messages that the head has taken and not committed. Each has the number of values that an earlier owner
+        may have shown to its readers without storing them."""
         self.held_until_ms = 0
         """When the head's last deliberate wait ends. The others' time to live counts from then."""
 
@@ -99,8 +102,8 @@ def leave(entry: LiveTask, outputs: int = 0) -> None:
         del entry.home.lines[line.name]
     elif was_head:
         reserved, line.reserved = line.reserved, {}
-        for message in reserved:
-            _give_back(message, outputs)
+        for message, unstored in reserved.items():
+            _give_back(message, outputs + unstored)
         if line.tasks and line.head.phase is Phase.SERIAL:
             entry.home.owner.release(line.head)
 
@@ -140,7 +143,7 @@ def take(taker: LiveTask, taker_task: Task, request: TakeRequest) -> list[Task]:
         if entry.phase is not Phase.TAKEN:
             lifecycle.move(row.task, lifecycle.TAKEN)
             row.task.taker_id, row.task.error = taker.id, ""
-            line.reserved[entry] = None
+            line.reserved[entry] = 0
             owner.move(entry, Phase.TAKEN)
             owner.dispatcher.pool(entry.pool).forecast.merging.add(entry.name)
             owner.store(home, row)

@@ -184,7 +184,7 @@ class Owner:
         for _, name, is_taken, entry in sorted(serial, key=lambda item: item[0]):
             lines.join(entry, name)
             if is_taken:
-                home.lines[name].reserved[entry] = None
+                home.lines[name].reserved[entry] = lines.UNSTORED_OUTPUTS_MAX
                 self.move(entry, Phase.TAKEN)
         for key in home.keys(TIMER_PREFIX, 1):
             self.arm(home, _timer_ms(key))

@@ -43,6 +43,8 @@ class Follower:
         """The task whose output it reads: the stage itself, or its taker."""
         self._offset = 0
         """What the reader's positions add to the source's."""
+        self._durable_place = ("", 0)
+        """The task's taker and offset. A failover must not undo them, or a cursor would point into another output."""
         self._index = 0
         self._unverified_attempt = 0
         self._skipped: set[int] = set()
@@ -109,6 +111,10 @@ class Follower:
                 self._end_later(self._owner.not_found(self._item_id))
                 return
             task = row.task
+            if self._after is not None and (place := (task.taker_id, task.output_offset)) != self._durable_place:
+                self._watch(self._watched | {task.id})
+                self.home.later(self._on_durable, place)
+                return
             if self._after is not None and self._after.stage <= task.pipeline.stage and self._read(row, update):
                 self._wake(self)
                 return
@@ -120,6 +126,10 @@ class Follower:
                 if task.id not in self._watched:
                     self._watch({task.id, self._source_id or task.id})
                 return
+
+    def _on_durable(self, place: tuple[str, int]) -> None:
+        self._durable_place = place
+        self._wake(self)
 
     def _end_later(self, end: Task | CoordinatorError) -> None:
         self._watch({self._task_id})  # It is abandoned if the owner is discarded first.
