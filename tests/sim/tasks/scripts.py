@@ -57,6 +57,9 @@ class Script:
 class Scripts(list[Script]):
     """All scripts, by label."""
 
+    chats = 3
+    """How many in relation to four other scripts. Messages are taken and given back only in a busy line."""
+
     def of(self, arguments: str) -> Script:
         return self[int(json.loads(arguments)["label"])]
 
@@ -66,7 +69,7 @@ class Scripts(list[Script]):
 
     def generate(self, rng: Random, user: str, parent: Script | None = None, depth: int = 0) -> Script:
         """Return a random script. From depth 2 on, it involves no other task."""
-        name = rng.choice(("work", "work", "pipe", *(("chat", "chat", "chat", "turn") if user else ())))
+        name = rng.choice(("work", "work", "pipe", *(["turn"] + ["chat"] * self.chats if user else ())))
         script = self.add(name, user, priority=rng.choice((1, 3, 3, 5, 7)), is_detached=rng.random() < 0.2)
         script.is_fragile = user == ERASED or bool(parent and parent.is_fragile)
         script.is_cancelled = parent.is_cancelled and not script.is_detached if parent else rng.random() < 0.15

@@ -85,6 +85,7 @@ class World(Kernel):
         rng = self.rng
         self.trouble, self._aimed_share = rng.choice((0, 0.01, 0.05)), rng.choice((0.01, 0.1))
         self._faults = rng.sample(FAULTS, rng.choice((1, 2, 4, len(FAULTS))))
+        self.scripts.chats = rng.choice((3, 3, 30))
         users = rng.sample((*USERS, ""), rng.randint(2, 6))
         for _ in range(30):
             self.at(
