@@ -96,7 +96,7 @@ def busy_share(world: World, duration_s: float) -> float:
 def test_an_urgent_task_gets_the_next_free_slot(world: World) -> None:
     """With a full pool and a backlog of P6 on every worker, only a slot that was already given away goes elsewhere."""
     for worker in world.workers:
-        submit(world, *users_of(world, worker), count=30, priority=P6)
+        submit(world, users_of(world, worker)[0], count=30, priority=P6)
     for worker in [*world.workers] * 2:
         world.run_for(1.5)
         (urgent,) = submit(world, users_of(world, worker, 2)[1], priority=P0)
@@ -133,8 +133,8 @@ def test_slots_are_divided_by_users_and_not_by_workers(world: World) -> None:
 @pytest.mark.parametrize("fault", ["none", "frozen worker", "stalled shard"])
 def test_no_slot_stays_idle_while_a_task_is_ready(world: World, fault: str) -> None:
     """A dispatcher that cannot use the slots for its more urgent tasks soon stops keeping them."""
-    submit(world, *users_of(world, "w0"), count=100)
-    submit(world, *users_of(world, "w1"), count=100, priority=P0)
+    submit(world, users_of(world, "w0")[0], count=100)
+    submit(world, users_of(world, "w1")[0], count=100, priority=P0)
     world.run_for(1)
     if fault == "frozen worker":
         world.workers["w1"].frozen_until_s = 100
@@ -148,8 +148,8 @@ def test_reserved_slots_are_kept_for_urgent_tasks() -> None:
     """The backlogs of all workers together leave the reserved slots free, and P0 tasks start in them at once."""
     with World(0, reserved_slots=2).running() as world:
         for worker in world.workers:
-            submit(world, *users_of(world, worker), count=20)
+            submit(world, users_of(world, worker)[0], count=20)
         assert 0.6 < busy_share(world, 5) <= (SLOTS - 2) / SLOTS
-        urgent = submit(world, *users_of(world, "w2"), count=2, priority=P0)
+        urgent = submit(world, users_of(world, "w2")[0], count=2, priority=P0)
         world.run_for(0.05)
         assert all(script in world.starts for script in urgent)

@@ -114,7 +114,7 @@ class Connection:
 
 class _Ended(Exception):
     def __init__(self, outcome: str, **fields: Any) -> None:
-        self.result = AttemptResult(outcome=f"ATTEMPT_OUTCOME_{outcome}", **fields)
+        self.result = AttemptResult(outcome=task_pb2.AttemptOutcome.Value(f"ATTEMPT_OUTCOME_{outcome}"), **fields)
 
 
 class Handler:

@@ -96,7 +96,7 @@ class Process:
                 kernel.after(kernel.delay_s(), partial(to.loop.call_soon, action))
 
         def answer(done: asyncio.Task[T]) -> None:
-            send(self, lambda: reply.done() or reply.set_result(done))
+            send(self, lambda: None if reply.done() else reply.set_result(done))
 
         send(target, lambda: target.loop.create_task(work()).add_done_callback(answer))
         try:

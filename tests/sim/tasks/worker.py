@@ -82,6 +82,10 @@ class Worker(Process):
             shard.stop()
             self.owners.on_serving(cast(Any, shard), False)
 
+    def discard(self, place: int) -> None:
+        if owner := self.owners.node.owner_at(place):
+            self.owners.driver.discard(owner, "a write has failed")
+
     def locate(self, place: int) -> Primary | Elsewhere:
         return next((each for each in self.shards if each.lo <= place < each.hi), Elsewhere())
 

@@ -36,7 +36,7 @@ BUSY_S = 15.0
 KEPT_S = 40.0
 """Callers retry for less than this, so an idempotency key outlasts them."""
 SETTLE_S_MAX = 600
-FAULTS = ("move", "split", "merge", "stall", "discard", "freeze worker", "kill worker", "cut", "erase")
+FAULTS: tuple[str, ...] = ("move", "split", "merge", "stall", "discard", "freeze worker", "kill worker", "cut", "erase")
 FAULTS += ("freeze instance", "kill instance", "kill both")
 
 
@@ -274,9 +274,7 @@ class World(Kernel):
         elif kind == "stall":
             shard.stalled_until_s = self.now_s + duration_s
         elif kind == "discard":
-            worker.loop.call_soon(
-                lambda: [worker.owners.driver.discard(each, kind) for each in worker.owners.node.owners[:1]]
-            )
+            worker.loop.call_soon(worker.discard, place)
         elif kind == "erase":
             self.start(self._erase)
         elif kind == "cut" and (connection := instance.connections.get(worker.id)):

@@ -81,7 +81,7 @@ def test_a_message_returns_to_its_place_after_a_failover_and_its_time_to_live() 
     assert line.states(first) == "taken"
     line.finish("REJECTED")
     assert line.states(first, second) == "running waiting"
-    assert (line.task(first).taker_id, line.task(first).output_offset) == ("", 4)
+    assert (line.task(first).taker_id, line.task(first).output_offset) == ("", 4 + UNSTORED_OUTPUTS_MAX)
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
