@@ -250,7 +250,7 @@ class Handler:
                 run, repeats = value
                 definition = ScheduleDefinition(task=run.name, arguments=run.arguments)
                 setattr(
-                    definition.timing, *(("every_ms", 1000) if repeats else ("at_unix_ms", self._instance.wall_ms()))
+                    definition.timing, *(("every_ms", 4000) if repeats else ("at_unix_ms", self._instance.wall_ms()))
                 )
                 changes.schedules[f"s{run.label}"] = definition.SerializeToString().hex()
             case "unschedule" if self._world.rng.random() < 0.6:

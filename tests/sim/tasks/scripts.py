@@ -87,7 +87,7 @@ class Scripts(list[Script]):
                 child = self.generate(rng, rng.choice((user, user, rng.choice(USERS), "")), script, depth + 1)
                 add((kind, child))
             elif kind == "schedule":
-                run = self.add("work", user, ("count", None), ("step", rng.choice((0.01, 1.5))), ("unschedule", None))
+                run = self.add("work", user, ("count", None), ("step", rng.choice((0.01, 5.0))), ("unschedule", None))
                 add((kind, (run, rng.random() < 0.5)))
             else:
                 add((kind, rng.choice((0.01, 0.05, 0.3, 2.0) if kind == "step" else (0.05, 1.0, 7.0))))
