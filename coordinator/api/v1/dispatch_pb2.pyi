@@ -804,7 +804,7 @@ class DispatcherFrame(_message.Message):
     DEMANDS_FIELD_NUMBER: _builtins.int
     HEARD_S_FIELD_NUMBER: _builtins.int
     heard_s: _builtins.float
-    """The `sent_s` of the last frame that it has received."""
+    """The `sent_s` of a frame that it had received before it claimed any of these assignments."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___OwnerMessage]:
         """In order."""

@@ -37,6 +37,9 @@ class Instance:
         self.heard_at_s = -math.inf
         self.heard_sent_s = 0.0
         """The instance's own time in its last frame."""
+        self.claimed_s = math.inf
+        """The earliest `heard_sent_s` at which an unsent assignment was claimed. A later one would not confirm it: this
+        worker may have been paused since, and lost the shard."""
         self.is_silent = False
         """It should have sent a heartbeat by now, or the leader suspects it."""
         self.claims: dict[int, Claim] = {}
@@ -76,13 +79,15 @@ class Instance:
         """Return the next frame to send, if there is anything."""
         if not (self._messages or self._confirmations or self._demands):
             return None
-        frame = DispatcherFrame(heard_s=self.heard_sent_s, confirmations=self._confirmations)
+        frame = DispatcherFrame(heard_s=min(self.heard_sent_s, self.claimed_s), confirmations=self._confirmations)
         self.unsent_bytes -= sum(each.ByteSize() for each in self._confirmations)
         self._confirmations, left_bytes = [], self.unsent_bytes - BATCH_BYTES
         while self._messages and self.unsent_bytes > left_bytes:
             message, size_bytes = self._messages.popleft()
             frame.messages.append(message)
             self.unsent_bytes -= size_bytes
+        if not self._messages:
+            self.claimed_s = math.inf
         if self._demands and not self._messages:  # A demand no longer counts the assignments that precede it.
             frame.demands.extend(self._demands.values())
             self._demands = {}

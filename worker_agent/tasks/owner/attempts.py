@@ -135,7 +135,7 @@ class Attempt(Claim):
         attempt = cls(entry, row, instance)
         attempt.offer, offer.unsent[attempt] = offer, attempt.heard_at_s
         owner.store(home, row)
-        home.later(attempt._assign, attempt._assignment(now_ms))
+        home.later(attempt._assign, attempt._assignment(now_ms), instance.heard_sent_s)
 
     @classmethod
     def adopt(cls, entry: LiveTask, row: TaskRow) -> None:
@@ -188,13 +188,14 @@ class Attempt(Claim):
             notice.interruption.CopyFrom(self.row.interruption)
         return notice
 
-    def _assign(self, message: OwnerMessage) -> None:
+    def _assign(self, message: OwnerMessage, claimed_s: float) -> None:
         if (offer := self.offer) is None or not self.is_current:
             return
         offer.unsent.pop(self, None)
         self.offer, self.heard_at_s = None, self.owner.clock.monotonic()
         if self.pool.offers.get(self.instance.id) is offer and not offer.status.is_draining:
             offer.assignments += 1
+            self.instance.claimed_s = min(self.instance.claimed_s, claimed_s)
             self.instance.send(message)
             if offer.demand.priority:
                 self.owner.dispatcher.changed_pools.add(self.pool)
