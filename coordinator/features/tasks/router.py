@@ -47,6 +47,9 @@ GATHER_TIMEOUT_S = 3.0
 """How long lists and counts wait for a shard."""
 LARGE_TIMEOUT_S = 120.0
 """Added for each submission with large arguments, which the owner downloads and validates in turn."""
+IN_DOUBT_S = 50.0
+"""How much longer a worker asks about submissions that an owner may have accepted. Only the worker knows their nonces,
+so its HTTP callers could not repeat them safely."""
 
 
 def task_result(task: Task) -> str:
@@ -224,9 +227,13 @@ class TaskRouter:
                 raise
 
         large = 0 if may_defer else sum(split_reference(each.submission.arguments) is not None for each in batch)
-        response = await self.calls.call_primary(
-            key_hash(batch[0].home), attempt, self._timeout_s + large * LARGE_TIMEOUT_S
-        )
+        place, timeout_s = key_hash(batch[0].home), self._timeout_s + large * LARGE_TIMEOUT_S
+        try:
+            response = await self.calls.call_primary(place, attempt, timeout_s)
+        except CoordinatorError:
+            if not (request.instance_id and any(each.may_be_applied for each in batch)):
+                raise
+            response = await self.calls.call_primary(place, attempt, timeout_s + IN_DOUBT_S)
         return [error_of_detail(each.error) if each.HasField("error") else each for each in response.outcomes]
 
     # One task
