@@ -22,6 +22,11 @@ from worker_agent.tasks.owner.rows import Batch, Home, Unreadable
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
+BUSY_COMMITS = 4
+BUSY_S, GATHER_S = 0.1, 0.015
+"""For `BUSY_S` after so many commits were in flight together, each turn gathers changes for `GATHER_S`. They then share
+syncs and messages, which are most of a commit's cost."""
+
 
 class Storage(Protocol):
     """The shard of one owner. Any failure discards the owner."""
@@ -70,7 +75,9 @@ class Driver:
         self.start_job: Callable[[Job], None] = lambda _: None
         self._loop = asyncio.get_running_loop()
         self._call_later = call_later or self._loop.call_later
+        self._gathers = call_later is None  # A virtual clock would not end the wait.
         self._is_turn_due = False
+        self._busy_until_s = -math.inf
         self._timer: Timer | None = None
         self._timer_at_s = math.inf
 
@@ -194,7 +201,10 @@ class Driver:
     def _request_turn(self) -> None:
         if not self._is_turn_due:
             self._is_turn_due = True
-            self._loop.call_soon(self._on_turn_due)
+            if self._gathers and self._loop.time() < self._busy_until_s:
+                self._loop.call_later(GATHER_S, self._on_turn_due)
+            else:
+                self._loop.call_soon(self._on_turn_due)
 
     def _on_turn_due(self) -> None:
         self._is_turn_due = False
@@ -215,6 +225,8 @@ class Driver:
         for batch in batches:
             if self._submit(batch):
                 confirmed.append(batch)
+        if batches and sum(len(each.submitted) for each in self.tenures.values()) >= BUSY_COMMITS:
+            self._busy_until_s = self._loop.time() + BUSY_S
         for batch in confirmed:
             self._complete(batch)
         jobs, context.jobs[:] = context.jobs[:], []
