@@ -202,9 +202,7 @@ def restore(
     if user_state:
         source.require_user_state()
     elif source.skipped_note:
-        raise InvalidRequest(
-            f"{file} is from an earlier version, whose workers' disks are unusable; add --user-state"
-        )
+        raise InvalidRequest(f"{file} is from an earlier version, whose workers' disks are unusable; add --user-state")
     options = RestoreOptions(pause_cron=pause_cron, user_state=user_state)
     cluster_id = cluster_id or restored_id(source.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     check_restored_id(source.masters, cluster_id, options)

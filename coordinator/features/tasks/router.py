@@ -1,8 +1,8 @@
 """Route task calls to their owners. Used by the client, the gateway and workers that pass calls on.
 
 A task's id derives from its idempotency key or from a nonce that the router adds, so retries apply once. Each shard has
-one batch of submissions in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. The owner
-defers arguments that take long to validate. They continue in a lane of their user's own, with that user's later
+one batch of submissions in flight, which keeps them in order; whatever arrives meanwhile forms the next batch. The
+owner defers arguments that take long to validate. They continue in a lane of their user's own, with that user's later
 submissions, so that nobody else waits.
 """
 
@@ -539,7 +539,8 @@ class TaskRouter:
 
 def describe_silent(shard_ids: Sequence[int]) -> str:
     """Say which shards did not answer."""
-    return f"{'shard' if len(shard_ids) == 1 else 'shards'} {format_names([str(each) for each in shard_ids])} did not answer"
+    names = format_names([str(each) for each in shard_ids])
+    return f"{'shard' if len(shard_ids) == 1 else 'shards'} {names} did not answer"
 
 
 def _uncovered(table: ShardTable, ranges: Iterable[task_pb2.HashRange]) -> list[Target]:

@@ -73,8 +73,8 @@ class PoolSettings:
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0
     """Slots of the pool that only P0 tasks may use. Other classes always keep at least one slot."""
     waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000
-    """Unfinished tasks per queue, except those in a long wait. Further submissions are refused.
-    One user can fill 90 % of it. Each shard worker learns of the others' tasks a second late, so a burst can exceed it."""
+    """Unfinished tasks per queue, except those in a long wait. Further submissions are refused. One user can fill
+    90 % of it. Each shard worker learns of the others' tasks a second late, so a burst can exceed it."""
     background_per_s: Annotated[float, Range(0.001, 1_000_000)] = 100.0
     """Rate at which the pool starts background tasks."""
     cross_user_instances: bool = False

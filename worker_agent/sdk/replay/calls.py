@@ -69,7 +69,7 @@ APPEND_REPLY_S_MAX = 0.25
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
 LAZY_CHARS_MAX, LAZY_ENTRY_CHARS = 64 << 10, 256
-"""Output is sent without waiting for a reply, until it adds up to this. That keeps a handler from outrunning storage."""
+"""Output is sent without waiting for a reply, until it adds up to this, so that a handler cannot outrun storage."""
 NOTES = "/notes/"
 """Begins the path of a note. No handler enters this scope, so a note is never reported as unused."""
 UNUSED_NAMES_MAX = 20

@@ -83,7 +83,7 @@ class Dispatcher:
         return min([each.wake_at_s for each in self.pools.values()], default=math.inf)
 
     def count_resting(self, key: str, user: str, change: int) -> None:
-        """Count tasks that are not in memory. Delayed ones keep room in their queue, because they can be due together."""
+        """Count tasks that are not in memory. Delayed ones keep room in their queue, as they can be due together."""
         name, priority, kind, _ = key.split(" ")
         pool = self.pool(name)
         self.resting[key] += change

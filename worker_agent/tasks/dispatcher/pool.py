@@ -441,7 +441,7 @@ def _free_slots(offers: Iterable[Offer]) -> int:
 
 
 def _lack_of_room(limit: int, own: int, others: float, users: int) -> tuple[str, bool] | None:
-    """Return part of the message for a full queue, and whether the user has filled it. Every worker has room for one."""
+    """Return part of the message for a full queue, and whether the user filled it. Every worker has room for one."""
     size = own + round(others)
     if not own or (size < limit and users < ROOM_FACTOR * (limit - size)):
         return None

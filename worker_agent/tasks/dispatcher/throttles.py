@@ -3,8 +3,8 @@
 A throttled attempt closes a gate for its delay. The gate then admits one task, and twice as many in each following
 step, until another attempt is throttled. A backlog of any size therefore costs only a few wasted attempts per delay.
 
-Each dispatcher has one gate for the pool. Each *flow*, the tasks with one user, handler and class, has another while it is throttled.
-Gates are not stored: after a failover, the first throttled attempt closes them again.
+Each dispatcher has one gate for the pool. Each *flow*, the tasks with one user, handler and class, has another while
+it is throttled. Gates are not stored: after a failover, the first throttled attempt closes them again.
 """
 
 from __future__ import annotations

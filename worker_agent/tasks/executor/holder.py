@@ -113,7 +113,7 @@ class Holder:
         self._start = start
         self._has_changed_loads = False
         self._denied_s = -math.inf
-        """When it last told an owner that it does not hold an attempt. That one's assignment may still be on its way."""
+        """When it last told an owner that it does not hold an attempt, whose assignment may still be on its way."""
 
     @property
     def is_busy(self) -> bool:

@@ -1,8 +1,8 @@
 """Who gets the slots of one pool of an instance. Pure.
 
-The instance alone decides. While slots are free, it accepts what dispatchers offer. When the pool is full, they announce
-their demand, and each freed slot is *granted* to the most urgent, at random in proportion to the users who wait. That
-dispatcher then chooses the task. This is Sparrow's late binding (Ousterhout et al. 2013).
+The instance alone decides. While slots are free, it accepts what dispatchers offer. When the pool is full, they
+announce their demand, and each freed slot is *granted* to the most urgent, at random in proportion to the users who
+wait. That dispatcher then chooses the task. This is Sparrow's late binding (Ousterhout et al. 2013).
 
 A grant lasts as long as its demand, and a demand expires unless it is renewed, so a frozen dispatcher keeps no slot. A
 demand that is past its SLA gets one slot in ten ahead of any class but P0.

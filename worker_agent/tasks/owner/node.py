@@ -4,9 +4,9 @@ One turn is any number of calls, then `end_turn`. The caller submits the batches
 `end_turn` again at `wake_at_s`.
 
 A holder loses an attempt when it is known to be dead, when the leader suspects it and the owner has not heard of the
-attempt for as long, or when its lease ends. It is known to be dead when another incarnation attaches, or when an address
-that it has been reached at refuses connections. A firewall can start to refuse for a live holder. Its step in flight
-then overlaps its repeat, and the fence lets only one of them commit.
+attempt for as long, or when its lease ends. It is known to be dead when another incarnation attaches, or when an
+address that it has been reached at refuses connections. A firewall can start to refuse for a live holder. Its step in
+flight then overlaps its repeat, and the fence lets only one of them commit.
 """
 
 from __future__ import annotations
