@@ -101,6 +101,7 @@ class Jobs:
             try:
                 replies = await self._cluster.deliver(key_hash, list(page.values()))
             except CoordinatorError:
+                self._driver.apply(letters.release_senders, home)
                 await asyncio.sleep(backoff.next_s())
                 continue
             backoff.reset()

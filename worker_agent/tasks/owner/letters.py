@@ -38,10 +38,13 @@ def post(home: Home, letter: Letter, on_reply: Callable[[AttemptReply], None] | 
         if on_reply:
             on_reply(reply)
         return
-    home.put(key := f"{OUTBOX}{key_hash:016x}/{home.owner.next_sequence():014x}", letter.SerializeToString())
+    sequence = home.owner.next_sequence(home.owner.clock.wall_ms())
+    home.put(key := f"{OUTBOX}{key_hash:016x}/{sequence:014x}", letter.SerializeToString())
     _start_sender(home, key_hash)
     if on_reply:
         home.destinations[key_hash][key] = on_reply
+    elif letter.HasField("submission"):  # Its id may be in the sender's result, so the child should exist by then.
+        home.unborn.setdefault(letter.sender_id, set()).add(key)
 
 
 def resume(home: Home) -> None:
@@ -84,6 +87,16 @@ def on_delivered(home: Home, key_hash: int, keys: Sequence[str], replies: Sequen
         home.put(key, None)
         if on_reply := home.destinations.get(key_hash, {}).pop(key, None):
             on_reply(reply)
+    release_senders(home, keys)
+
+
+def release_senders(home: Home, keys: Sequence[str] | None = None) -> None:
+    """Stop holding back the ends of tasks for some letters, or for all because a destination is unavailable."""
+    for task_id, waiting in list(home.unborn.items()):
+        waiting.difference_update(list(waiting) if keys is None else keys)
+        if not waiting:
+            del home.unborn[task_id]
+            home.owner.notify(home, task_id)
 
 
 def apply_all(owner: Owner, sent: Sequence[Letter]) -> tuple[list[AttemptReply], set[Home]]:

@@ -227,6 +227,7 @@ class Owner:
             del self.entries[entry.id]
         retention.set_stored_bytes(home, 0)
         home.lines, home.visits, home.destinations, home.live_bytes, home.timer_ms = {}, {}, {}, 0, math.inf
+        home.unborn.clear()
         self._rows.clear()
 
     def _count_totals(self, home: Home, sign: int) -> None:

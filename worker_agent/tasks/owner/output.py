@@ -120,7 +120,7 @@ class Follower:
                 return
             if task.next_task_id:
                 self._task_id, self._source_id = task.next_task_id, ""
-            elif task.state in FINAL_STATES:
+            elif task.state in FINAL_STATES and task.id not in self.home.unborn:
                 self._end_later(queries.describe(self.home, row, self._item_id))
             else:
                 if task.id not in self._watched:

@@ -123,6 +123,8 @@ class Home:
         """The timer rows that have fired, of each schedule that is being visited."""
         self.touched_schedules: set[str] = set()
         """Those of them that need another visit afterwards."""
+        self.unborn: dict[str, set[str]] = {}
+        """By task, the letters that create its committed children in other homes. Its followers wait for them."""
         self.destinations: dict[int, dict[str, Callable[[Any], None]]] = {}
         """The key hashes that letters are being sent to, and who waits for each letter's reply."""
 

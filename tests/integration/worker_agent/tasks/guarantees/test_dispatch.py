@@ -116,9 +116,10 @@ def test_no_slot_stays_idle_while_a_task_is_ready(client: ClusterClient, gate: G
 def test_one_user_leaves_a_slot_of_a_shared_pool(client: ClusterClient, gate: Gate) -> None:
     ann, bob = spread_users(client)
     gate.open("earlier")
-    gate.submit("shared", "earlier", user=bob).result(WAIT_S)
+    for user in (bob, ann):
+        gate.submit("shared", "earlier", user=user).result(WAIT_S)
     handles = [gate.submit("shared", "ann", user=ann) for _ in range(12)]
-    gate.wait_count(10)
+    gate.wait_count(11)
     handles.append(gate.start("shared", "bob", user=bob))
     assert gate.started().count("ann") == 9
     finish(gate, handles)

@@ -166,7 +166,7 @@ def test_cancellation_reaches_another_users_child_and_spares_a_detached_one(clie
     *children, detached = children_of(client, parent)
     parent.cancel()
     assert parent.wait(WAIT_S).state == "cancelled"
-    assert [each.get().state for each in children] == ["cancelled"] * 2
+    assert [each.wait(WAIT_S).state for each in children] == ["cancelled"] * 2
     detached.signal("item", 1)
     detached.signal("go")
     assert detached.result(WAIT_S) == [1]
