@@ -117,7 +117,7 @@ def wait_healthy() -> None:
         found = doctor()
         passed = {check for check, result in found if result == "ok"}
         wanted = {"reachability", "clocks", "certificates", "versions", "queues"}
-        return wanted <= passed and "answer" in found["queues", "ok"] and ("cluster", "failed") not in found
+        return wanted <= passed and "report" in found["queues", "ok"] and ("cluster", "failed") not in found
 
     wait_until(is_healthy, "doctor passes")
 
