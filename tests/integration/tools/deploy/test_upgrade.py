@@ -22,22 +22,19 @@ from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 
-BASELINES = [
-    pytest.param("c056980", False, id="state"),  # It has an earlier task protocol.
-    pytest.param("d244566", True, id="tasks", marks=pytest.mark.campaign),
-]
-"""Each commit, and whether to run tasks. Replace these with the tag of the last release once there is one."""
+BASELINE = "47d7b33c"
+"""The earlier commit. Replace it with the tag of the last release once there is one."""
 PREVIOUS_CLUSTER_VERSION = 2
 
 
 @pytest.fixture
-def previous(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The sources of the earlier commit."""
     directory = tmp_path_factory.mktemp("previous")
     try:
-        archive = subprocess.check_output(["git", "archive", commit, "coordinator", "worker_agent"], cwd=ROOT)
+        archive = subprocess.check_output(["git", "archive", BASELINE, "coordinator", "worker_agent"], cwd=ROOT)
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout lacks commit {commit}; use a git clone with full history")
+        pytest.skip(f"this checkout lacks commit {BASELINE}; use a git clone with full history")
     subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
     return directory
 
@@ -51,10 +48,7 @@ def production(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-@pytest.mark.parametrize(("commit", "has_tasks"), BASELINES)
-def test_no_request_fails_during_an_upgrade(
-    previous: Path, has_tasks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_request_fails_during_an_upgrade(previous: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Old and new clients see no error and lose no write while each daemon restarts on the new code."""
     upgraded: set[str] = set()
 
@@ -82,8 +76,8 @@ def test_no_request_fails_during_an_upgrade(
         wait_serving(cluster, client, cluster.worker_ids)
         assert run(["wait", "--wait-timeout", "60"]) == 0
         with (
-            running_load(["env", f"PYTHONPATH={previous}"], has_tasks=has_tasks) as old_load,
-            running_load(["env", f"PYTHONPATH={ROOT}"], has_tasks=has_tasks) as new_load,
+            running_load(["env", f"PYTHONPATH={previous}"]) as old_load,
+            running_load(["env", f"PYTHONPATH={ROOT}"]) as new_load,
         ):
             upgrade("m1")
             # Both releases lead the other, and each remaining master is stopped while it leads.

@@ -78,10 +78,15 @@ async def test_a_skipped_loader_does_not_shift_steps() -> None:
     @local.task
     async def ask(ctx: Context) -> str:
         await ctx.cache.get_or_load("key", lambda: ctx.step("ask", lambda: "inner"))
-        return await ctx.step("ask", lambda: "outer")
+        answer = await ctx.step("ask", lambda: "outer")
+        if ctx.attempt == 1:
+            raise ConnectionError
+        return answer
 
     async with AppTester(local) as tester:
-        assert [await tester.run("ask", task_id="same") for _ in range(2)] == ["outer", "outer"]
+        with pytest.raises(ConnectionError):
+            await tester.run("ask", task_id="same")
+        assert await tester.run("ask", task_id="same") == "outer"
 
 
 async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
