@@ -23,9 +23,9 @@ PAUSE_S = 0.05
 
 
 @contextmanager
-def running_load(prefix: Sequence[str], *, has_tasks: bool = True) -> Iterator[Callable[[], int]]:
+def running_load(prefix: Sequence[str]) -> Iterator[Callable[[], int]]:
     """Run the load under a command prefix. Yield a function that awaits progress and returns the round count."""
-    command = [*prefix, sys.executable, "-P", __file__, *["--tasks"] * has_tasks]
+    command = [*prefix, sys.executable, "-P", __file__]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
 
         def wait_for_progress() -> int:
@@ -80,7 +80,7 @@ def _read(client: ClusterClient, user: str, key: str) -> str:
 
 def main() -> None:
     """Answer each line of standard input once every thread has made progress. At its end, verify all writes."""
-    done, kinds = threading.Event(), (_write, _write, _chat if "--tasks" in sys.argv else _write, _query_masters)
+    done, kinds = threading.Event(), (_write, _write, _chat, _query_masters)
     rounds = [0] * len(kinds)
 
     def run(index: int) -> None:
