@@ -12,11 +12,14 @@ __all__ = [
     "BlockingContext",
     "BlockingWorkspace",
     "Context",
+    "Outage",
+    "OutcomeUnknown",
     "PendingMessage",
     "PermanentError",
     "RetryAfter",
     "RunResult",
     "SandboxEnded",
+    "StepTimeout",
     "Throttled",
     "UrlRefused",
     "WaitCycle",
@@ -28,7 +31,17 @@ __all__ = [
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context, current_context
-    from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled, UrlRefused, WaitCycle, WorkspaceTooLarge
+    from worker_agent.sdk.errors import (
+        Outage,
+        OutcomeUnknown,
+        PermanentError,
+        RetryAfter,
+        StepTimeout,
+        Throttled,
+        UrlRefused,
+        WaitCycle,
+        WorkspaceTooLarge,
+    )
     from worker_agent.sdk.replay.inbox import PendingMessage
     from worker_agent.sdk.workspace.api import BlockingWorkspace, RunResult, SandboxEnded, Workspace
 else:

@@ -1790,6 +1790,8 @@ AttemptOutcome: TypeAlias = Literal[
     "crashed",
     "suspended",
     "interrupted",
+    "paused",
+    "outage",
 ]
 """How an attempt ended.
 
@@ -1806,6 +1808,8 @@ AttemptOutcome: TypeAlias = Literal[
 - `"crashed"`: The handler process died or was killed. Retried in a process of its own.
 - `"suspended"`: The handler left memory during a long wait. Uses up no attempt.
 - `"interrupted"`: Stopped for a newer message. Uses up no attempt.
+- `"paused"`: A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt.
+- `"outage"`: A provider is unavailable. Uses up no attempt.
 """
 
 

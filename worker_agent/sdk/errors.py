@@ -20,6 +20,27 @@ class NonDeterministic(PermanentError):
     """A replay of the handler made other calls than its journal holds."""
 
 
+class StepTimeout(PermanentError, TimeoutError):
+    """A step has outlasted its `timeout_s`, and has no retry left."""
+
+
+class OutcomeUnknown(PermanentError):
+    """A step that must not run twice was cut off, so it may or may not have had its effect."""
+
+
+class Outage(Exception):
+    """A service is unavailable. If this ends the attempt, the task waits for up to an hour, and uses up no attempt.
+
+    Args:
+        reason: What is unavailable, and why. Operators see it.
+        delay_s: The least time to wait, if the service has named one.
+    """
+
+    def __init__(self, reason: str, delay_s: float = 0) -> None:
+        super().__init__(reason)
+        self.delay_s = delay_s
+
+
 class StaleRead(PermanentError):
     """The handler wrote a key that has changed since it read it, and it cannot safely run again."""
 

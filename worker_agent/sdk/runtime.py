@@ -186,6 +186,10 @@ class Append(Request[int | None]):
     entries: list[JournalEntry]
     is_lazy: bool = False
     """Return None at once, without suspending the caller, and raise nothing."""
+    is_progress: bool = False
+    """Whether an entry is a finished step, from which `timeout_s` and `attempts_max` count again."""
+    logs: dict[str, list[str]] = field(default_factory=dict)
+    """What to append to the user's logs in the same write."""
 
 
 @dataclass(frozen=True)

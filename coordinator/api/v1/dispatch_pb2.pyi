@@ -402,10 +402,14 @@ class AttemptWrite(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    IS_PROGRESS_FIELD_NUMBER: _builtins.int
+    APPENDS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
     """Nothing waits for the ack, so it is stored with the task's next write, or within a second."""
+    is_progress: _builtins.bool
+    """It records a finished step."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Serialized JournalEntry messages for the step log. The owner does not parse them."""
@@ -434,6 +438,10 @@ class AttemptWrite(_message.Message):
     def usage(self) -> Global___AttemptUsage:
         """Set with `changes` and with `result`."""
 
+    @_builtins.property
+    def appends(self) -> Global___TurnChanges:
+        """Appends to the user's logs that are stored with that step. This is no commit point."""
+
     def __init__(
         self,
         *,
@@ -446,10 +454,12 @@ class AttemptWrite(_message.Message):
         changes: Global___TurnChanges | None = ...,
         result: Global___AttemptResult | None = ...,
         usage: Global___AttemptUsage | None = ...,
+        is_progress: _builtins.bool = ...,
+        appends: Global___TurnChanges | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "result", b"result", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "result", b"result", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "lines", b"lines", "number", b"number", "outputs", b"outputs", "result", b"result", "steps", b"steps", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lines", b"lines", "number", b"number", "outputs", b"outputs", "result", b"result", "steps", b"steps", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -567,6 +577,7 @@ class AttemptResult(_message.Message):
     ISOLATE_FIELD_NUMBER: _builtins.int
     WAIT_FIELD_NUMBER: _builtins.int
     IS_CHILD_LATE_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -583,6 +594,8 @@ class AttemptResult(_message.Message):
     """Set with RELEASED if its arguments would hold up or crowd out the other tasks of a shared handler process."""
     is_child_late: _builtins.bool
     """Set with FAILED if the cause is a child that cannot meet this task's deadline. A retry would have even less time."""
+    is_final: _builtins.bool
+    """The task fails without another attempt."""
     @_builtins.property
     def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """See Task."""
@@ -604,10 +617,11 @@ class AttemptResult(_message.Message):
         isolate: _builtins.bool = ...,
         wait: _task_pb2.WakeCondition | None = ...,
         is_child_late: _builtins.bool = ...,
+        is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_child_late", b"is_child_late", "isolate", b"isolate", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1006,6 +1020,7 @@ class TaskAssignment(_message.Message):
     MAY_BE_FULL_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -1046,6 +1061,8 @@ class TaskAssignment(_message.Message):
     """A commit of a task with this name was lately refused because the user is full."""
     claimed_unix_ms: _builtins.int
     """When the owner claimed the task for this attempt."""
+    pauses: _builtins.int
+    """How many attempts in a row were paused."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
@@ -1084,10 +1101,11 @@ class TaskAssignment(_message.Message):
         may_be_full: _builtins.bool = ...,
         notice: Global___AttemptNotice | None = ...,
         claimed_unix_ms: _builtins.int = ...,
+        pauses: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pool", b"pool", "priority", b"priority", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

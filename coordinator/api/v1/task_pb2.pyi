@@ -97,6 +97,10 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     """The handler left memory during a long wait. Uses up no attempt."""
     ATTEMPT_OUTCOME_INTERRUPTED: _AttemptOutcome.ValueType  # 640
     """Stopped for a newer message. Uses up no attempt."""
+    ATTEMPT_OUTCOME_PAUSED: _AttemptOutcome.ValueType  # 9
+    """A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt."""
+    ATTEMPT_OUTCOME_OUTAGE: _AttemptOutcome.ValueType  # 10
+    """A provider is unavailable. Uses up no attempt."""
 
 class AttemptOutcome(_AttemptOutcome, metaclass=_AttemptOutcomeEnumTypeWrapper):
     """How an attempt ended."""
@@ -123,6 +127,10 @@ ATTEMPT_OUTCOME_SUSPENDED: AttemptOutcome.ValueType  # 600
 """The handler left memory during a long wait. Uses up no attempt."""
 ATTEMPT_OUTCOME_INTERRUPTED: AttemptOutcome.ValueType  # 640
 """Stopped for a newer message. Uses up no attempt."""
+ATTEMPT_OUTCOME_PAUSED: AttemptOutcome.ValueType  # 9
+"""A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt."""
+ATTEMPT_OUTCOME_OUTAGE: AttemptOutcome.ValueType  # 10
+"""A provider is unavailable. Uses up no attempt."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 
 @_typing.final

@@ -256,8 +256,10 @@ class MemoryAttempt:
                 page = await link.read_journal(cursor)
                 self.journal += page[0]
                 return request.respond(page)
-            case Append(entries, is_lazy):
-                stored = link.append(entries, is_lazy=is_lazy)
+            case Append(entries):
+                if request.logs:
+                    await cluster.state.store(user, list(request.logs))
+                stored = link.append(request)
                 for entry in entries:
                     self._note(entry)
                 if stored:

@@ -314,6 +314,7 @@ class Replay:
         result_type: ResultType,
         *,
         may_change_files: bool = False,
+        appends: Any = None,
     ) -> Any:
         """Return a call's recorded result or raise its recorded failure. If there is neither, run and record it.
 
@@ -322,7 +323,7 @@ class Replay:
         self.waits.touch()
         self.waits.open_steps += 1
         try:
-            return await self._step(identity, function, result_type, may_change_files)
+            return await self._step(identity, function, result_type, may_change_files, appends)
         finally:
             self.waits.open_steps -= 1
 
@@ -332,6 +333,7 @@ class Replay:
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
         may_change_files: bool,
+        appends: Any,
     ) -> Any:
         scope, caller = self._scope, current_caller()
         if identity.is_opaque and scope.opaque_callers.setdefault(identity.digest, caller) is not caller:
@@ -381,7 +383,7 @@ class Replay:
             if identity.is_checked and caller is self._root.owner:
                 self._check_determinism(identity.name)
         step = _Scope(caller, scope, identity.name, path, step=path)
-        return await self._execute(step, survived, function, result_type, may_change_files)
+        return await self._execute(step, survived, function, result_type, may_change_files, appends)
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run code that a retry may skip, in a scope of its own so that this does not renumber the calls after it."""
@@ -412,13 +414,13 @@ class Replay:
 
         return take_output
 
-    async def note(self, topic: str, number: int, name: str, text: str) -> None:
+    async def note(self, topic: str, number: int, name: str, text: str, logs: Any = None) -> None:
         """Record the progress of a running step, as JSON. Unlike a step's result, no call has to ask for it again."""
         if is_large(text, ROW_INLINE_BYTES_MAX):
             text = await self._required(store_value(TaskBlobs(self._runtime), text))
             self._kept.add_step(text)
         key, now_ms = f'["{NOTES}{topic}/{number}",false,[]]', time.time_ns() // 1_000_000
-        await self._append([JournalEntry("step", key, name, text, now_ms, now_ms)])
+        await self._append([JournalEntry("step", key, name, text, now_ms, now_ms)], logs)
 
     async def notes(self, topic: str) -> list[str]:
         """Return the notes of earlier attempts on a topic, which are numbered from 0."""
@@ -663,6 +665,7 @@ class Replay:
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
         may_change_files: bool,
+        appends: Any,
     ) -> Any:
         self._may_differ = True
         files: list[FileChanges] = []
@@ -699,7 +702,7 @@ class Replay:
             self._survival.end(step)  # The step's own outcome stands for the failures inside it.
             self._survival.touch(step.owner)
         self._last_step = step.path
-        await self._append([*self._survival.take(survived), entry("step", text)])
+        await self._append([*self._survival.take(survived), entry("step", text)], appends(value) if appends else {})
         return value
 
     @contextmanager
@@ -828,7 +831,7 @@ class Replay:
             elif entry.kind == "pin" and entry.key:
                 self._left_after[entry.name] = entry.key
 
-    async def _append(self, steps: list[JournalEntry]) -> None:
+    async def _append(self, steps: list[JournalEntry], logs: Any = None) -> None:
         """Append the unsent output, and steps or failures with the reads that came before them."""
         entries, self._output.unsent = self._output.unsent, []
         steps, self.unsent = [*self.unsent, *steps], []
@@ -838,7 +841,12 @@ class Replay:
             entries += [*(JournalEntry("read", key, value=json.dumps(self._reads[key])) for key in new), *steps]
         if entries:
             # Output is numbered by now, so the requests must go out in this order even if the caller is cancelled.
-            sent = asyncio.gather(*(self._runtime.call(Append(each)) for each in _split(entries)))
+            sent = asyncio.gather(
+                *(
+                    self._runtime.call(Append(each, logs=(logs or {}) if each[-1] is entries[-1] else {}))
+                    for each in _split(entries)
+                )
+            )
             sent.add_done_callback(self._on_appended)
             loop = asyncio.get_running_loop()
             stale_at_s = loop.time() + APPEND_REPLY_S_MAX

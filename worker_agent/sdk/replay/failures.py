@@ -14,6 +14,7 @@ from coordinator.features.tasks.payloads import to_json
 PART_CHARS_MAX = 8_000
 PARTS_MAX = 32
 """Limits the attributes of an exception, and the members of a group and its subgroups together."""
+_REPLAYED = "_is_replayed"
 
 
 def store_failure(error: BaseException) -> str:
@@ -23,7 +24,14 @@ def store_failure(error: BaseException) -> str:
 
 def restore_failure(text: str) -> Exception | None:
     """Return a stored exception, as its nearest base class if its own is gone. Return None for a cancellation."""
-    return _restore(json.loads(text))
+    if error := _restore(json.loads(text)):
+        vars(error)[_REPLAYED] = True
+    return error
+
+
+def is_replayed(error: BaseException) -> bool:
+    """Return whether an exception comes from the journal, so that no retry can change it."""
+    return _REPLAYED in vars(error)
 
 
 def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:

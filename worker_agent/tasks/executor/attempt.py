@@ -361,7 +361,7 @@ class Attempt:
     def append_lazily(self, entries: list[JournalEntry]) -> None:
         """Serve a lazy `Append`. The handler's next other one waits if too much is unstored."""
         if self._stopped is None and not self._has_ended:
-            self.link.append(entries, is_lazy=True)
+            self.link.append(Append(entries, is_lazy=True))
             self._note_progress()
 
     async def serve(self, request: RuntimeRequest) -> Response:
@@ -409,8 +409,10 @@ class Attempt:
                 return request.respond((await cache.read(key, self._assignment, self.grant), cache.tuning))
             case CacheInvalidate(key):
                 return request.respond((await cache.invalidate(key, self._assignment, self.grant), cache.tuning))
-            case Append(entries, is_lazy):
-                if stored := link.append(entries, is_lazy=is_lazy):
+            case Append():
+                if request.is_progress:
+                    self._limit.update(self.pause.is_idle, renews=True)
+                if stored := link.append(request):
                     await stored
                 may_start = link.is_confirmed and not self._may_be_full and self._stopped is None
                 return request.respond(self._clock.wall_ms() if may_start else None)

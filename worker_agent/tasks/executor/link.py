@@ -26,6 +26,7 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.features.schedules.rate import runs_per_minute
 from worker_agent.sdk.runtime import (
+    Append,
     Changes,
     CheckSubmission,
     ForgetReads,
@@ -42,7 +43,7 @@ from worker_agent.sdk.runtime import (
 )
 from worker_agent.state.writes import SCAN_ITEMS_MAX
 from worker_agent.tasks.executor.holder import Held, Holder
-from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
+from worker_agent.tasks.executor.user_state import add_logs, log_read, read_keys, read_log
 
 LINE_DELAY_S = 0.05
 """How long a log line waits for another write to share, such as the result of a short task."""
@@ -165,10 +166,14 @@ class OwnerLink:
                 write.steps.append(task_pb2.JournalEntry(attempt=attempt, **vars(entry)).SerializeToString())
         return write
 
-    def append(self, entries: Iterable[JournalEntry], *, is_lazy: bool = False) -> asyncio.Future[None] | None:
+    def append(self, request: Append) -> asyncio.Future[None] | None:
         """Add entries atomically. Return what to await if they include a step, or if too much is unstored."""
-        write = self._entries(entries)
-        write.is_lazy = is_lazy or (not write.steps and self._held.unacked_bytes < UNACKED_BYTES_MAX)
+        write = self._entries(request.entries)
+        write.is_progress = request.is_progress
+        for key, texts in request.logs.items():
+            write.appends.mutations.add(key=key).log.values.extend(text.encode() for text in texts)
+            self._reads.pop(log_read(key), None)
+        write.is_lazy = request.is_lazy or (not write.steps and self._held.unacked_bytes < UNACKED_BYTES_MAX)
         is_awaited, number = not write.is_lazy, self.write(write)
         return self.until_stored(number) if is_awaited else None
 

@@ -15,9 +15,14 @@ from worker_agent.state.writes import SCAN_ITEMS_MAX
 Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 
 
+def log_read(key: str) -> str:
+    """Return the name under which `read_log` keeps the bounds of a log."""
+    return f"{SYSTEM_PREFIX}log/{key}"
+
+
 async def read_log(send: Send, request: ReadLog, reads: dict[str, Item]) -> str | None:
     """Answer a `ReadLog`. The first read of a log fixes its end in `reads`, so that later ones agree with it."""
-    name = f"{SYSTEM_PREFIX}log/{request.key}"
+    name = log_read(request.key)
     wanted = LogRange(start=request.start, last=request.last, limit=request.limit)
     if name in reads:
         seen = LogPage.FromString(reads[name].value)

@@ -355,7 +355,7 @@ class Attempt(Claim):
                 self._lines += write.lines
                 self._abort(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CANCELLED, error="cancelled by a caller"))
                 return
-            if is_commit and not self._commit(write.changes):
+            if not self._commit(write.changes if is_commit else write.appends):
                 self._blocked = deque([write])
                 self.home.batch.awaits_state = True
                 self.home.later(self._unblock)
