@@ -84,11 +84,9 @@ class Llm:
                 class as `response_format` gives the reply an instance of it as `parsed`.
 
         Raises:
-            Throttled: The quota or the provider requires a wait.
+            Throttled: The quota requires a wait.
             InvalidRequest: The request can never succeed.
-            PermanentError: The endpoint has rejected it for good.
-            ModelError: The endpoint failed, or the reply does not fit `response_format`.
-            RetryAfter: The endpoint failed, and has said when to try again.
+            ModelError: The endpoint failed or refused the request, or the reply does not fit `response_format`.
 
         Examples:
             ```python
@@ -148,7 +146,8 @@ class Llm:
             extra_fields: Further request fields that it may send, such as a server's own sampling options.
 
         Raises:
-            Throttled: The quota or the provider requires a wait. The block is cancelled first.
+            ModelError: The provider was unavailable for the program's last call.
+            Throttled: The quota requires a wait. The block is cancelled first.
             QuotaTooSmall: A limit can never allow one of the calls.
         """
         for name, values in (("models", models), ("extra_fields", extra_fields)):
@@ -219,7 +218,7 @@ class Llm:
             nonlocal was_sent
             await endpoint.prepare()
             call = Call(api, body, reading := new_reading(), self._context.emit if stream else None)
-            async with endpoint.providers.call(self._meter, reading, endpoint.account):
+            async with endpoint.providers.call(self._meter, reading):
                 await (endpoint.complete if api == "completions" else endpoint.send)(call)
             was_sent, usage, reply = True, reading.usage(), reading.reply
             reply.prompt_tokens, reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)
@@ -243,9 +242,9 @@ class Llm:
         return reply
 
     async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]]) -> Any:
-        """Run a step. If it is throttled, let the concurrent calls store their replies before the attempt ends.
+        """Run a step. If it meets a rate limit, let the concurrent calls store their replies before the attempt ends.
 
-        Otherwise a task that makes more calls at once than its quota admits would pay repeatedly and never finish.
+        Otherwise a task that makes more calls at once than a limit admits would pay repeatedly and never finish.
         """
         self._unfinished.add(finished := asyncio.Event())
         try:
@@ -254,8 +253,8 @@ class Llm:
             finally:
                 self._unfinished.remove(finished)
                 finished.set()
-        except Throttled:
-            while self._unfinished:
+        except (Throttled, ModelError) as error:
+            while self._unfinished and (isinstance(error, Throttled) or error.is_rate_limit):
                 await next(iter(self._unfinished)).wait()
             raise
 

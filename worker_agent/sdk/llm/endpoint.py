@@ -18,19 +18,11 @@ from weakref import WeakValueDictionary
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from worker_agent.sdk.batching import Batcher
-from worker_agent.sdk.errors import PermanentError
-from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.errors import ModelError, ModelOutage, event_error, is_sent, status_error, transport_error
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
-from worker_agent.sdk.llm.providers import (
-    Account,
-    Providers,
-    environment_keys,
-    keys_of,
-    record_rate_limit,
-    request_failure,
-    safe_detail,
-)
+from worker_agent.sdk.llm.providers import Account, Providers, record_rate_limit
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
+from worker_agent.sdk.llm.recognition import environment_keys, keys_of
 from worker_agent.sdk.metering.attribution import already_metered
 from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
@@ -112,7 +104,7 @@ class Endpoint:
             else:
                 call.reading.read(await client.post(f"/{call.api}", body=call.body, cast_to=object))
             if call.reading.error:
-                raise request_failure(call.reading.request, self.account, call.reading.error)
+                raise event_error(self._host, call.reading.error, self.account.keys)
 
     def raw_request(self, api: str, content: bytes) -> tuple[Any, Callable[[], Awaitable[Any]]]:
         """Return an HTTP request with a JSON body and the key, and a function that sends it."""
@@ -134,10 +126,10 @@ class Endpoint:
             try:
                 await self._send_prompts(calls)
                 return [None] * len(calls)
-            except (PermanentError, ModelError):
-                pass
-            except Exception as error:  # An outage, which smaller batches would not get past.
+            except ModelOutage as error:  # Smaller batches would not get past it.
                 return [error] * len(calls)
+            except ModelError:
+                pass
         errors = await asyncio.gather(*(self._send_prompts([call]) for call in calls), return_exceptions=True)
         if len(calls) > 1 and not any(errors):  # The endpoint does not take this many prompts.
             self._batch_size = max(1, self._batch_size // 2)
@@ -167,15 +159,16 @@ class Endpoint:
             with already_metered():
                 yield self._client
         except openai.APIError as error:
-            is_late = type(error.__cause__).__name__ == "ReadTimeout"
+            failure = event_error(self._host, error.body, account.keys)
+            if isinstance(error, openai.APIStatusError):
+                response = error.response
+                failure = status_error(self._host, response.status_code, response.headers, response.text, account.keys)
+            elif isinstance(error, openai.APIConnectionError):
+                failure = transport_error(self._host, error)
+            is_late = isinstance(error, openai.APITimeoutError) and is_sent(error)
             for reading in readings:
                 reading.is_billable = is_late or bool(reading.pieces or reading.counted)
-            request, message = readings[0].request, str(error.body or error)
-            if not isinstance(error, openai.APIStatusError):
-                raise request_failure(request, account, message) from None
-            raise self.providers.on_refusal(
-                request, account, error.status_code, error.response.headers, safe_detail(message, account.keys)
-            ) from None
+            raise failure from None
         except MALFORMED as error:
             raise ModelError(
                 f"the model endpoint at {self._host} sent an invalid response ({type(error).__name__}); "

@@ -23,9 +23,10 @@ from coordinator.common.model.errors import TaskCancelled
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm import requests_adapter
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.llm.errors import event_error, is_sent, status_error, transport_error
 from worker_agent.sdk.llm.framing import Framing
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
-from worker_agent.sdk.llm.providers import Account, host_of, record_rate_limit, request_failure, safe_detail
+from worker_agent.sdk.llm.providers import Account, host_of, record_rate_limit
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
 from worker_agent.sdk.metering.call import ModelRequest
 from worker_agent.sdk.metering.meter import Meter
@@ -33,10 +34,6 @@ from worker_agent.sdk.metrics import record
 
 DRAIN_S = 5.0
 """How long to wait for the usage of a reply whose reader has left."""
-_UNSENT = (
-    *("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError"),
-    "MaxRetryError",  # What requests wraps when it cannot connect.
-)
 _TEXT_OPERATIONS = ("chat", "text_completion")
 
 Failure = BaseException | None
@@ -57,7 +54,7 @@ class Exchange:
         self._outcome: asyncio.Future[Callable[[], Failure]] = meter.loop.create_future()
         self._open: OpenRequest | None = None
         self._account = account
-        self._provider_error = partial(request_failure, request, account)
+        self._host = host_of(request)
         self._framing = Framing()
         self._is_done = self._is_reserved = False
         self._sent_first_at_s = 0.0
@@ -69,7 +66,7 @@ class Exchange:
         """Return the response of `send`, which makes the HTTP request.
 
         Raises:
-            Throttled: The quota or the provider requires a wait. See also `Meter.call`.
+            Throttled: The quota requires a wait. See also `Meter.call`.
         """
         _call_soon(self._meter.loop, self._start_holder)
         try:
@@ -94,9 +91,9 @@ class Exchange:
                 raise
         except BaseException as error:
             self._fail(error)
-            await self._settlement()
+            await self.settlement()
             raise
-        _raise_throttle(await self._settlement())
+        _raise_unless_providers(await self.settlement())
         return response
 
     def send_blocking(self, send: Callable[[], Any]) -> Any:
@@ -118,7 +115,7 @@ class Exchange:
             self._fail(error)
             self._settlement_blocking()
             raise
-        _raise_throttle(self._settlement_blocking())
+        _raise_unless_providers(self._settlement_blocking())
         return response
 
     def _admit_blocking(self) -> None:
@@ -142,7 +139,8 @@ class Exchange:
             return False
         return True
 
-    async def _settlement(self) -> Failure:
+    async def settlement(self) -> Failure:
+        """Wait until the call is charged, and return its failure, if any."""
         if asyncio.get_running_loop() is self._meter.loop:
             return await asyncio.wrap_future(self._settled)
         return await asyncio.to_thread(self._settlement_blocking)
@@ -173,10 +171,10 @@ class Exchange:
     async def _charge(self, sent_at_s: float = 0) -> Failure:
         reading = self._reading
         try:
-            async with self._providers.call(self._meter, reading, self._account, sent_at_s):
+            async with self._providers.call(self._meter, reading, sent_at_s):
                 self._is_reserved = True
                 is_watched = self._providers.note_user(reading.request, self._account, self._meter.user)
-                with watch_request(host_of(reading.request)) if is_watched else nullcontext() as self._open:
+                with watch_request(self._host) if is_watched else nullcontext() as self._open:
                     record("gpt_requests_per_min")
                     self._admit(None)
                     try:
@@ -220,12 +218,10 @@ class Exchange:
     def _finish(self, response: Any, body: bytes) -> None:
         reading = self._reading
         if not response.is_success:
-            reading.is_billable, detail = False, body.decode(errors="replace")
-            with suppress(ValueError):
-                detail = str(json.loads(body))
-            detail = safe_detail(detail, self._account.keys)
-            refusal = reading.request, self._account, response.status_code, response.headers, detail
-            self._end(lambda: self._providers.on_refusal(*refusal))
+            reading.is_billable, text = False, body.decode(errors="replace")
+            self._end(
+                lambda: status_error(self._host, response.status_code, response.headers, text, self._account.keys)
+            )
             return
         if self._has_events(response):
             self._feed(body)
@@ -249,12 +245,12 @@ class Exchange:
         self._feed(b"\n")
         self._is_done, reading = True, self._reading
         reading.charges_most |= reading.request.operation not in _TEXT_OPERATIONS
-        self._end(lambda: self._provider_error(reading.error) if reading.error else None)
+        self._end(lambda: event_error(self._host, reading.error, self._account.keys) if reading.error else None)
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, Exception):
-            self._reading.is_billable &= not any(type(each).__name__ in _UNSENT for each in (error, *error.args))
-            self._end(partial(self._provider_error, f"{type(error).__name__}: {error}"))
+            self._reading.is_billable &= is_sent(error)
+            self._end(partial(transport_error, self._host, error))
         else:
             self._leave(is_cancelled=True)
 
@@ -262,6 +258,8 @@ class Exchange:
         """End a call that its caller no longer reads. Hidden reasoning may have used the whole reservation."""
 
         def conclude() -> Failure:
+            if self._reading.error:  # Clients stop reading at such an event.
+                return event_error(self._host, self._reading.error, self._account.keys)
             if self._is_done or self._reading.is_counted:
                 return None
             self._reading.charges_most |= not ((is_cancelled or self._meter.is_cancelled) and self._is_trusted)
@@ -351,7 +349,7 @@ class Exchange:
             self._leave(is_cancelled)
             pump.cancel()
         await asyncio.wait([pump])
-        await self._settlement()
+        await self.settlement()
 
     def _close(self) -> None:
         # The garbage collector closes streams in any thread.
@@ -444,7 +442,7 @@ def _raise(failure: Failure) -> None:
         raise failure
 
 
-def _raise_throttle(failure: Failure) -> None:
-    """Leave other HTTP errors to the client, which has its own exceptions and retries."""
+def _raise_unless_providers(failure: Failure) -> None:
+    """Leave the provider's errors to the client, which has its own exceptions and retries."""
     if isinstance(failure, Throttled | TaskCancelled):
         raise failure

@@ -8,8 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from worker_agent.sdk.errors import PermanentError
-from worker_agent.sdk.llm.errors import describe_fault
+from worker_agent.sdk.llm.errors import ModelError, ModelRefusal, describe_fault
 from worker_agent.sdk.metrics import current_pool, note, record
 
 UNANSWERED_S = 30.0
@@ -42,10 +41,10 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
     note("gpt_calls_unanswered", f"the model endpoint at {host} does not answer")
     try:
         yield request
-    except PermanentError:  # The request is at fault, not the provider.
+    except ModelRefusal:  # The request is at fault, not the provider.
         raise
-    except Exception as error:
-        if fault := describe_fault(str(error)):
+    except ModelError as error:
+        if not error.is_rate_limit and (fault := describe_fault(str(error))):
             record("gpt_failure_percent", 100)
             note("gpt_failure_percent", fault)
         raise

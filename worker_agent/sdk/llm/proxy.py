@@ -9,7 +9,7 @@ import math
 import secrets
 import socket
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from dataclasses import replace
 from importlib import import_module
@@ -24,6 +24,7 @@ from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm import proxy_rules
 from worker_agent.sdk.llm.endpoint import Endpoint
+from worker_agent.sdk.llm.errors import ModelOutage
 from worker_agent.sdk.llm.exchange import DRAIN_S, Exchange
 from worker_agent.sdk.llm.formats import describe
 from worker_agent.sdk.llm.intercept import proxy_ports
@@ -80,6 +81,8 @@ class Proxy:
         self._block: asyncio.Task[Any] | None = None
         """The task to interrupt when the user must wait."""
         self._failure: BaseException | None = None
+        self._outage: ModelOutage | None = None
+        """Why the latest call failed. The program gets the provider's error first, and may retry or do without."""
         self._has_interrupted = self._is_closing = False
         self._warnings = 0
         self._connections: list[asyncio.Transport] = []
@@ -96,11 +99,11 @@ class Proxy:
         self._block = asyncio.current_task()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
         block, self._block = self._block, None
         if block and self._has_interrupted and block.uncancel():
             self._failure = None  # Something else has cancelled it too.
-        await self.close()
+        await self.close(error)
 
     async def open(self) -> None:
         """Start listening. Raises ConfigError."""
@@ -129,8 +132,8 @@ class Proxy:
             proxy_ports.add(port)
             self._port = port
 
-    async def close(self) -> None:
-        """Stop listening and settle the calls. Raises the first refusal of the quota, or a rate limit."""
+    async def close(self, error: BaseException | None) -> None:
+        """Stop listening and settle the calls. Raises the quota's first refusal, or an outage of the last call."""
         self._is_closing = True
         try:
             if self._calls and not self._meter.is_cancelled:
@@ -144,6 +147,8 @@ class Proxy:
             await asyncio.wait(self._calls)
         if self._failure:
             raise self._failure from None
+        if self._outage and isinstance(error, Exception | None):  # Not instead of a cancellation or a suspension.
+            raise self._outage
 
     def _accept(self, transport: asyncio.Transport) -> None:
         self._connections = [each for each in self._connections if not each.is_closing()]
@@ -193,7 +198,7 @@ class Proxy:
         except Exception as error:
             return _error(502, f"the request to the model endpoint failed: {type(error).__name__}")
         if isinstance(self._failure, Throttled):
-            return _error(429, "the task must wait for its quota or the provider", math.ceil(self._failure.delay_s))
+            return _error(429, "the task must wait for its quota", math.ceil(self._failure.delay_s))
         return _error(403, "the task can make no more model calls")
 
     async def _forward(self, request: web.BaseRequest, api: str, data: bytearray) -> web.StreamResponse:
@@ -214,10 +219,12 @@ class Proxy:
             raise CallRefused("the request is not valid JSON") from None
         await endpoint.prepare()
         outgoing, send = endpoint.raw_request(api, content)
-        with already_metered():
-            upstream = await Exchange(self._meter, described, endpoint.account, is_trusted=False).send(send)
-        self._quota_wait_s = QUOTA_WAIT_S
-        async with aclosing(upstream):
+        exchange = Exchange(self._meter, described, endpoint.account, is_trusted=False)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._note_outage, exchange)
+            with already_metered():
+                stack.push_async_callback((upstream := await exchange.send(send)).aclose)
+            self._quota_wait_s = QUOTA_WAIT_S
             headers = {
                 name: upstream.headers[name] for name in ("Content-Type", "Retry-After") if name in upstream.headers
             }
@@ -231,6 +238,9 @@ class Proxy:
             hides_usage = api == "chat/completions" and not asked.get("stream_options", {}).get("include_usage")
             await _relay(upstream, request, response, hides_usage)
             return response
+
+    async def _note_outage(self, exchange: Exchange) -> None:
+        self._outage = failure if isinstance(failure := await exchange.settlement(), ModelOutage) else None
 
     def _refuse(self, status: int, message: str) -> web.Response:
         self._warnings += 1
@@ -246,8 +256,8 @@ class BlockingProxy(BlockingView[Proxy]):
         self._wait(self._target.open())
         return self._target
 
-    def __exit__(self, *_: object) -> None:
-        self._wait(self._target.close())
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._wait(self._target.close(error))
 
 
 async def _relay(upstream: Any, request: web.BaseRequest, response: web.StreamResponse, hides_usage: bool) -> None:

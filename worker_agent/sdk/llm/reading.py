@@ -83,7 +83,9 @@ class Reading:
     def read(self, response: Any) -> None:
         """Take a whole response. Raises one of MALFORMED, after it has taken the usage."""
         self._read_usage(response)
-        if self.request.operation not in ("chat", "text_completion"):
+        if response.get("error") and not response.get("choices"):
+            self.error = str(response["error"])
+        elif self.request.operation not in ("chat", "text_completion"):
             self.reply.text = str(response.get("text") or "")
         elif "candidates" in response:
             self._add_candidates(response["candidates"])

@@ -1,4 +1,4 @@
-"""Tell model calls from other HTTP requests. Pure.
+"""Tell model calls from other HTTP requests, and find their keys.
 
 An operator may refuse calls that cannot be metered, so a path that other services have too is not enough.
 """
@@ -6,6 +6,7 @@ An operator may refuse calls that cannot be metered, so a path that other servic
 from __future__ import annotations
 
 import json
+import os
 import re
 from contextlib import suppress
 from typing import Any
@@ -30,6 +31,8 @@ _HOSTS = re.compile(
     r"|(?:aiplatform|generativelanguage)\.googleapis)\.com(?::\d+)?$"
 )
 _CLIENTS = re.compile(r"\w*(?:OpenAI|Anthropic)\w*/Python")
+_KEY_HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
+_AWS_KEY = re.compile(r"Credential=(\w+)/")
 
 
 def meterable(request: Any) -> tuple[str, dict[str, Any]] | None:
@@ -58,6 +61,17 @@ def billed_api(host: str, path: str, user_agent: str = "") -> str:
     found = None if "/threads/" in path else _METERED.search(path)
     found = found or _BEDROCK.search(path) or _GOOGLE.search(path) or _UNMETERED.search(path)
     return found["api"] if found else ""
+
+
+def keys_of(request: Any) -> frozenset[str]:
+    """Return the credentials of an HTTP request. Of an AWS signature, that is the id of its access key."""
+    values = [request.url.params.get("key"), *map(request.headers.get, _KEY_HEADERS)]
+    return frozenset(aws[1] if (aws := _AWS_KEY.search(each)) else each.split(" ")[-1] for each in values if each)
+
+
+def environment_keys() -> set[str]:
+    """Return the credentials that the operator has put in the environment."""
+    return {os.environ.get(name, "") for name in os.environ if name.endswith(("_KEY", "_KEY_ID", "_TOKEN", "_BEDROCK"))}
 
 
 def _is_provider(host: str, user_agent: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -51,13 +52,24 @@ class Response:
 
     def read(self) -> bytes:
         """Return the body, which the original keeps."""
-        return bytes(self.original.content)
+        with self._naming_request():
+            return bytes(self.original.content)
 
     def chunks(self) -> Iterator[bytes]:
         """Return the decoded body as it arrives."""
         source = type(self.original)()
         source.raw = self._raw
-        return iter(source.iter_content(CHUNK_BYTES))  # It translates urllib3's exceptions.
+        with self._naming_request():
+            yield from source.iter_content(CHUNK_BYTES)  # It translates urllib3's exceptions.
+
+    @contextmanager
+    def _naming_request(self) -> Iterator[None]:
+        """Let an error in the body say that it belongs to a model call, like those before it."""
+        try:
+            yield
+        except OSError as error:
+            vars(error)["request"] = self.original.request
+            raise
 
     def redirect(self, body: Any) -> None:
         """Make the original read from an iterable of bytes that has a `close` method."""

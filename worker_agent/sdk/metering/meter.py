@@ -24,11 +24,11 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from coordinator.features.tasks.model_calls import ModelCall
-from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.errors import Outage
 from worker_agent.sdk.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.sdk.metering.prices import Prices
 from worker_agent.sdk.metering.spans import model_span
-from worker_agent.sdk.metering.transcript import Transcript, cut, message_text
+from worker_agent.sdk.metering.transcript import LABEL_CHARS_MAX, Transcript, cut, message_text
 from worker_agent.sdk.quota import holds_reservation, open_reservation
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.resources import Resources
@@ -146,11 +146,12 @@ class Meter:
             reporting.cancel()
             del self._open[stop]
             response = observe()
-            # A throttled task can ask thousands of times, and its attempts already say why.
-            is_recorded = bool(response.usage.tokens) or not isinstance(failure, Throttled)
-            if is_recorded:
+            if isinstance(failure, Outage) and not response.usage.tokens:  # It may be repeated for an hour.
+                last = [replace(each, text=cut(each.text, LABEL_CHARS_MAX)) for each in record.prompt[-1:]]
+                record = replace(record, prompt=last, repeated_messages=0, repeated_from=0)
+            else:
                 self._transcript.remember(record.number, prefixes)
-            ended = _ended(record, response, failure) if is_recorded else None
+            ended = _ended(record, response, failure)
             try:
                 await self._settle(SettleTokens(reservation_id, self._prices.price(request, response), ended))
             finally:

@@ -32,13 +32,23 @@ from coordinator.common.model.errors import ConfigError, Forbidden, InvalidReque
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
-from worker_agent.sdk.errors import NeedsOwnProcess, PermanentError, RetryAfter, StateChanged, Suspended, Throttled
+from worker_agent.sdk.errors import (
+    NeedsOwnProcess,
+    Outage,
+    PermanentError,
+    RetryAfter,
+    StateChanged,
+    Suspended,
+    Throttled,
+)
 from worker_agent.sdk.llm import health
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.metering.attribution import PROCESS
+from worker_agent.sdk.outages import classify
 from worker_agent.sdk.replay import branches
+from worker_agent.sdk.replay.failures import is_replayed
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Append, Changes, Invocation, R, Request, Response, Result, Wait
@@ -218,15 +228,18 @@ class _Service:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=str(error), isolate=True), Changes()
         except Suspended:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUSPENDED), Changes()
-        except BaseException as error:
-            if isinstance(error, Throttled):
+        except BaseException as raised:
+            error = classify(raised) or raised
+            if isinstance(error, Outage) and not is_replayed(error):
+                outcome, throttle = task_pb2.ATTEMPT_OUTCOME_OUTAGE, dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
+            elif isinstance(error, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
             else:
                 if type(error).__name__ == "BdbQuit":  # From pdb.set_trace().
                     error.add_note(_debugging_advice())
                 log.flush()
-                log.write(format_traceback(error))
+                log.write(format_traceback(raised))
                 is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
@@ -257,7 +270,7 @@ class _Service:
 def _retry_after_s(error: BaseException) -> float:
     """Return the delay that an error asks for, or 0. A subclass or an assignment can bypass the constructor's check."""
     with contextlib.suppress(Exception):
-        if isinstance(error, RetryAfter | Throttled) and error.delay_s > 0:
+        if isinstance(error, RetryAfter | Throttled | Outage) and error.delay_s > 0:
             return float(min(error.delay_s, DELAY_S_MAX))
     return 0
 

@@ -73,7 +73,7 @@ _CAUSES = (
         PROVIDER_FAILING,
         "pool",
         0.5,
-        "The model provider fails. Check the key, the credit and [llm] in cluster.toml, and its status page.",
+        "The model provider fails. The cause says what to check; see also its status page.",
         pages=True,
     ),
     _rule(

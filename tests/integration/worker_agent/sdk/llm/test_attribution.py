@@ -136,7 +136,7 @@ async def test_calls_that_block_the_event_loop_are_charged_afterwards(
 
 
 async def test_requests_keeps_its_own_errors(tasks: Tasks, provider: Provider) -> None:
-    """A refusal and a failed connection are free, and a rate limit throttles the task."""
+    """A refusal and a failed connection are free."""
 
     def post(url: str = provider.url) -> int:
         return requests.post(f"{url}/chat/completions", json=CHAT, timeout=60).status_code
@@ -145,8 +145,7 @@ async def test_requests_keeps_its_own_errors(tasks: Tasks, provider: Provider) -
     assert await tasks.call(post) == 400
     with pytest.raises(requests.ConnectionError):
         await tasks.call(partial(post, Provider().url))
-    with pytest.raises(Throttled, match="429"):
-        await tasks.call(post)
+    assert await tasks.call(post) == 429
     assert tasks.tokens_used["ann"] == 0
 
 

@@ -21,11 +21,11 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server, stream_of
-from worker_agent import App, PermanentError, RetryAfter, Throttled, current_context
+from worker_agent import App, PermanentError, Throttled, current_context
 from worker_agent.examples import chat, mail
 from worker_agent.sdk import metrics
 from worker_agent.sdk.llm import ModelError
-from worker_agent.sdk.llm.errors import describe_fault, requested_delay_s
+from worker_agent.sdk.llm.errors import ModelOutage, ModelRefusal, describe_fault, requested_delay_s
 from worker_agent.sdk.testing import AppTester
 
 
@@ -190,20 +190,17 @@ async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, pr
 @pytest.mark.parametrize(
     ("status", "message", "retry_after", "expected"),
     [
-        (400, KEY, "", PermanentError),
-        (401, KEY[:6], "", ModelError),
-        (404, KEY, "", ModelError),
-        (429, KEY, "", Throttled),
-        (429, "Request too large for gpt-5.2", "", PermanentError),
-        (429, "insufficient_quota", "", ModelError),
-        (402, KEY, "", ModelError),
-        (400, "Your credit balance is too low", "", ModelError),
-        (400, "Invalid value: Your credit balance is too low", "", PermanentError),
-        (500, KEY, "", ModelError),
-        (503, KEY, "5", RetryAfter),
-        (403, KEY[:6], "5", RetryAfter),
-        (429, KEY, "inf", PermanentError),
-        (503, KEY, "40000000", PermanentError),
+        (400, KEY, "", ModelRefusal),
+        (401, KEY[:6], "", ModelOutage),
+        (403, KEY[:6], "5", ModelRefusal),
+        (404, KEY, "", ModelRefusal),
+        (408, KEY, "", ModelOutage),
+        (429, KEY, "", ModelOutage),
+        (429, "Request too large for gpt-5.2", "", ModelRefusal),
+        (402, KEY, "", ModelOutage),
+        (400, "Your credit balance is too low", "", ModelOutage),
+        (400, "Invalid value: Your credit balance is too low", "", ModelRefusal),
+        (503, KEY, "5", ModelOutage),
     ],
 )
 async def test_a_refusal_costs_nothing_and_hides_the_key(
@@ -216,29 +213,9 @@ async def test_a_refusal_costs_nothing_and_hides_the_key(
     assert (tester.tokens_used["ann"], len(provider.requests)) == (0, 1)
 
 
-async def test_a_429_also_stops_the_calls_of_running_tasks(tester: AppTester, provider: Provider) -> None:
-    provider.script.append(failure(429, retry_after="200"))
-    for user in ("ann", "bob"):
-        with pytest.raises(Throttled) as raised:
-            await ask(tester, user)
-        assert raised.value.pool
-        assert 80 < raised.value.delay_s <= 200
-    assert len(provider.requests) == 1
-
-
-@pytest.mark.parametrize("request_", [{}, {"stream": True}, {"prompt": "hi"}])
-async def test_a_429_pauses_only_its_model(tester: AppTester, provider: Provider, request_: dict[str, Any]) -> None:
-    provider.script.append(failure(429, retry_after="200"))
-    for _ in range(2):
-        with pytest.raises(Throttled):
-            await ask(tester, model="gpt-4o", **request_)
-        assert (await ask(tester, **request_))["text"] == "HI"
-    assert [each["model"] for each in provider.requests] == ["gpt-4o", "gpt-5.2", "gpt-5.2"]
-
-
-async def test_exhausted_credit_is_named_and_pauses_nothing(tester: AppTester, provider: Provider) -> None:
+async def test_exhausted_credit_is_named(tester: AppTester, provider: Provider) -> None:
     provider.script.append(failure(429, "insufficient_quota of org-secret", "200"))
-    with pytest.raises(RetryAfter) as raised:
+    with pytest.raises(ModelOutage) as raised:
         await ask(tester)
     fault = describe_fault(str(raised.value))
     assert fault == "the model endpoint at 127.0.0.1 reports that the account has no credit left"
@@ -254,22 +231,11 @@ async def test_reasoning_that_only_the_total_counts_is_charged_as_output(
     assert ((await ask(tester))["completion_tokens"], tester.tokens_used["ann"]) == (output, 1_000 + output)
 
 
-async def test_a_long_retry_after_binds_only_its_own_task(tester: AppTester, provider: Provider) -> None:
-    provider.script.append(failure(429, retry_after="7200"))
-    delays_s = []
-    for user in ("ann", "bob"):
-        with pytest.raises(Throttled) as raised:
-            await ask(tester, user)
-        delays_s.append(raised.value.delay_s)
-    assert delays_s[0] == 7200
-    assert delays_s[1] <= 300
-
-
 @pytest.mark.parametrize(
     ("value", "delay_s"),
-    [("2.5", 2.5), ("Thu, 01 Jan 1970 00:00:17 GMT", 7), ("7200", 7200), ("nan", None), ("-1", None), ("soon", None)],
+    [("2.5", 2.5), ("Thu, 01 Jan 1970 00:00:17 GMT", 7), ("7200", 7200), ("nan", 0), ("-1", 0), ("soon", 0)],
 )
-def test_retry_after(value: str, delay_s: float | None) -> None:
+def test_retry_after(value: str, delay_s: float) -> None:
     assert requested_delay_s({"retry-after": value}, now_unix_s=10) == delay_s
 
 
@@ -339,7 +305,7 @@ async def test_a_timeout_is_charged_for_its_prompt_but_an_unreachable_endpoint_i
     provider.is_open.clear()
     for endpoint in (provider, Provider()):
         async with connect(endpoint, timeout_s=0.3) as tester:
-            with pytest.raises(ModelError, match=r"127\.0\.0\.1 failed"):
+            with pytest.raises(ModelError, match=r"127\.0\.0\.1 (failed|is unreachable)"):
                 await ask(tester)
             assert bool(tester.tokens_used["ann"]) == (endpoint is provider)
 

@@ -267,35 +267,6 @@ async def test_a_swallowed_refusal_still_throttles(tasks: Tasks, provider: Provi
     assert not provider.requests
 
 
-async def test_a_429_pauses_the_model_for_every_client(
-    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
-) -> None:
-    provider.script.append(failure(429, retry_after="200"))
-    for call in (lambda: client.chat.completions.create(**CHAT), lambda: current_context().llm.chat("hi")):
-        with pytest.raises(Throttled) as raised:
-            await tasks.call(call)
-        assert raised.value.pool
-    assert (len(provider.requests), tasks.tokens_used["ann"]) == (1, 0)
-
-
-async def test_a_429_for_a_users_own_key_holds_back_nobody_else(
-    tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI
-) -> None:
-    def using(key: str) -> Callable[[], Any]:
-        return lambda: client.with_options(api_key=key).chat.completions.create(**CHAT)
-
-    provider.script.append(failure(429, retry_after="200"))
-    for _ in range(2):
-        with pytest.raises(Throttled) as raised:
-            await tasks.call(using("sk-ann"))
-        assert not raised.value.pool
-    metrics.drain()
-    await tasks.call(using("sk-bob"), "bob")
-    assert not recorded("gpt_rate_limit_percent")
-    await tasks.call(lambda: current_context().llm.chat("hi"), "bob")
-    assert len(provider.requests) == 3
-
-
 @pytest.mark.parametrize("is_own", [False, True])
 async def test_only_the_operators_key_counts_as_a_failing_provider(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, is_own: bool
@@ -418,7 +389,4 @@ async def test_frameworks_are_charged_and_throttled(
     tasks.token_budgets["ann"] = 100
     with pytest.raises(Throttled, match="budget"):
         await tasks.call(agent, "ann")
-    provider.script.append(failure(429, retry_after="200"))
-    with pytest.raises(Throttled, match="429"):
-        await tasks.call(agent, "bob")
-    assert len(provider.requests) == 3
+    assert len(provider.requests) == 2

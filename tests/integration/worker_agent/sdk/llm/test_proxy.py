@@ -174,7 +174,8 @@ async def test_unfinished_uploads_are_not_kept_in_memory(tasks: Tasks) -> None:
 async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, status: int) -> None:
     async def handler() -> tuple[int, str]:
         async with current_context().llm.proxy() as proxy:
-            return await post(proxy, CHAT)
+            refusal, _ = await post(proxy, CHAT), await post(proxy, CHAT)
+            return refusal
 
     provider.script.append(failure(status, KEY[:6] if status == 401 else KEY))
     seen_status, text = await tasks.call(handler)

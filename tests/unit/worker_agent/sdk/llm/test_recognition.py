@@ -3,8 +3,7 @@
 import httpx
 import pytest
 
-from worker_agent.sdk.llm.providers import keys_of
-from worker_agent.sdk.llm.recognition import billed_api, meterable
+from worker_agent.sdk.llm.recognition import billed_api, keys_of, meterable
 
 
 @pytest.mark.parametrize(
