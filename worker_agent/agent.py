@@ -11,7 +11,7 @@
 
 Startup takes the directory lock, binds the servers, registers their addresses with discovery, and opens the session.
 Shutdown stops and reports the runs, sends Goodbye to the leader, deregisters, and closes the servers. It takes at most
-`stop_grace_s` plus a few seconds, even if no other node responds.
+`step_grace_s`, twice `stop_grace_s` and a few seconds, even if no other node responds.
 """
 
 from __future__ import annotations
@@ -142,6 +142,7 @@ class WorkerAgent:
         self._stop = asyncio.Event()
         self._launch_stats = LaunchStats()
         self._executor: Executor | None = None
+        self._step_grace_s = self._settings.step_grace_s
         self._gateway: Gateway | None = None
         self._probes: HealthProbes | None = None
         self._metrics = session_pb2.NodeMetrics()
@@ -156,9 +157,11 @@ class WorkerAgent:
         self.http_address = ""
         """Advertised address of `/health` and `/metrics`, with the bound port."""
 
-    def request_stop(self, reason: str) -> None:
-        """Request a graceful shutdown. Idempotent."""
+    def request_stop(self, reason: str, *, is_hurried: bool = False) -> None:
+        """Request a graceful shutdown. A hurried one gives steps at most `stop_grace_s`. Idempotent."""
         if not self._stop.is_set():
+            if is_hurried:
+                self._step_grace_s = min(self._step_grace_s, self._settings.stop_grace_s)
             self._stop_reason = reason
             self._stop.set()
 
@@ -188,9 +191,7 @@ class WorkerAgent:
                 await self._server.mark_not_serving()
                 # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
                 self._launcher.decline_all(SHUTDOWN_REASON)
-                await asyncio.gather(
-                    self._launcher.stop_all(SHUTDOWN_REASON), self._drain_tasks(), self._close_gateway()
-                )
+                await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._drain_tasks())
                 await self._shards.hand_off(HANDOFF_TIMEOUT_S)
                 self._driver.stop(self._stop_reason)
             self._stop.set()
@@ -549,8 +550,10 @@ class WorkerAgent:
         return heartbeat_metrics(status)
 
     async def _drain_tasks(self) -> None:
-        if self._executor is not None:
-            await self._executor.drain()
+        """Finish the steps in flight. The gateway stays open meanwhile, because it may be streaming their output."""
+        leaving = [self._gateway.leave()] if self._gateway else []
+        await asyncio.gather(*leaving, *([self._executor.drain(self._step_grace_s)] if self._executor else []))
+        await self._close_gateway()
 
     def _on_launch_report(self, report: session_pb2.LaunchReport) -> None:
         self._launch_stats.count(report)

@@ -179,7 +179,7 @@ async def _run_agent(
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
     agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source)
-    on_stop_signal(lambda name: agent.request_stop(f"received {name}"))
+    on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:
         background.append(asyncio.create_task(_lower_priority_when(agent.ready)))

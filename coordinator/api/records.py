@@ -1767,7 +1767,7 @@ TaskState: TypeAlias = Literal[
 """The lifecycle of a task.
 
 - `""`: Not a state.
-- `"waiting"`: Queued, delayed, backing off or suspended.
+- `"waiting"`: Queued, delayed, backing off, suspended or paused.
 - `"running"`: Claimed by an instance.
 - `"succeeded"`: Final: it has a result.
 - `"failed"`: Final: a dead letter. It ran out of attempts or failed permanently.
@@ -1801,7 +1801,8 @@ AttemptOutcome: TypeAlias = Literal[
 - `"rejected"`: A permanent error, such as invalid arguments. Not retried, and not held against the
   instance.
 - `"timed_out"`: The time limit passed. Retried.
-- `"lost"`: The worker died or the lease expired. Retried.
+- `"lost"`: The worker died or the lease expired. Retried. The first few since its last finished step use up
+  no attempt.
 - `"cancelled"`: Stopped because the task was cancelled.
 - `"released"`: Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses
   up no attempt.
@@ -1833,8 +1834,6 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     """One line, such as "ValueError: no such city"."""
     tokens: float = 0.0
     """Model tokens charged to it. Set when the worker reports its end."""
-    is_rate_limited: bool = False
-    """It ended to wait for a provider's rate limit."""
     is_over_quota: bool = False
     """It ended to wait for a quota, or for a limit that concerns only its user."""
     cost_usd: float = 0.0
@@ -1843,9 +1842,6 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     """Model calls whose price is unknown."""
     output_tokens: float = 0.0
     """The part of `tokens` that models generated."""
-    is_idle: bool = False
-    """While it runs: all of its branches wait. Afterwards: a crash ended it in that state, and did not count as a
-    failure."""
     app_version: str = ""
     """The version of the app's code that ran it."""
 
@@ -1920,11 +1916,17 @@ class Task(Record, proto="task.Task"):
     attempts: Sequence[TaskAttempt] = field(default_factory=list)
     """The latest attempts, oldest first."""
     failures: int = 0
-    """Attempts that count towards `attempts_max`."""
+    """Attempts since its last finished step that count towards `attempts_max`."""
+    losses: int = 0
+    """Attempts since then that it has lost through no known fault of its own."""
+    pauses: int = 0
+    """Attempts in a row that were paused; 0 once it has got further."""
+    outage_unix_ms: int = 0
+    """Since when it waits for a provider; 0 once it has got further."""
     attempts_max: int = 0
-    """Total number of runs allowed."""
+    """It fails after this many failures without a finished step between them."""
     timeout_s: float = 0.0
-    """Time limit of one attempt."""
+    """How long it may run without finishing a step."""
     serial: bool = False
     """See TaskDefinition."""
     submitted_unix_ms: int = 0

@@ -28,6 +28,7 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import OPERATOR, ensure, issue_worker
+from coordinator.features.tasks.settings import TaskSettings
 
 REPLICAS = 3
 MASTER_PORTS = (7101, 7151, 7201)
@@ -189,6 +190,7 @@ def _production_config(name: str, hosts: tuple[str, ...], masters: int, app: str
         masters=tuple(master(number, host) for number, host in enumerate(hosts[:masters], 1)),
         placement=PlacementSettings(replicas=REPLICAS),
         state=StateSettings(min_in_sync=2),
+        tasks=TaskSettings.of_new_cluster(),
         worker=WorkerSettings(app=app, stop_grace_s=30.0),
     )
     validate(config)

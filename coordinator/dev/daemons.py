@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -102,10 +103,13 @@ class Daemon:
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
 
-    def request_stop(self) -> None:
-        """Send SIGTERM without waiting."""
-        if self._process is not None and self._process.poll() is None:
-            signals.send(self._process.pid)
+    def request_stop(self, *, is_hurried: bool = False) -> None:
+        """Send SIGTERM without waiting, or if it `is_hurried` SIGINT, after which a worker cuts long steps off."""
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process_id := self.process_id:
+                # One without children runs no steps, and may be too young to handle SIGINT.
+                is_hurried = is_hurried and bool(psutil.Process(process_id).children())
+                signals.send(process_id, signal.SIGINT if is_hurried else signal.SIGTERM)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """Wait for the daemon to exit. Kill it and return False if it times out."""

@@ -28,6 +28,7 @@ from coordinator.common.tls.provision import OPERATOR, ensure_cluster
 from coordinator.dev.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.dev.ports import free_ports
 from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
+from coordinator.features.tasks.settings import TaskSettings
 
 READY_TIMEOUT_S = 30.0
 POLL_S = 0.05
@@ -64,6 +65,7 @@ def make_config(masters: int, workers: int, discovery: DiscoverySettings | None 
     addresses = (f"127.0.0.1:{port}" for port in free_ports(3 * masters))
     return ClusterConfig(
         name="local",
+        tasks=TaskSettings.of_new_cluster(),
         discovery=discovery or DiscoverySettings(),
         masters=tuple(
             MasterSettings(
@@ -160,12 +162,13 @@ class LocalCluster:
         masters = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id in self.master_ids]
         workers = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id not in self.master_ids]
         killed = []
+        timeout_s = STOP_TIMEOUT_S + (0 if daemon_ids is None else self.config.worker.step_grace_s)
         if daemon_ids is None:
             self._stop_instances(STOP_TIMEOUT_S)
         for group in (workers, masters):
             for daemon in group:
-                daemon.request_stop()
-            killed += [daemon.id for daemon in group if not daemon.wait()]
+                daemon.request_stop(is_hurried=daemon_ids is None and group is workers)
+            killed += [daemon.id for daemon in group if not daemon.wait(timeout_s)]
         if daemon_ids is None:
             self._stop_instances(0)  # The leader may have replaced some in the meantime.
         return killed
@@ -179,7 +182,7 @@ class LocalCluster:
 
     def restart(self, daemon_id: str) -> None:
         """Stop a daemon if it is running, then start it."""
-        self._daemons[daemon_id].stop()
+        self.stop([daemon_id])
         self._daemons[daemon_id].start()
 
     def restart_with(self, daemon_id: str, *arguments: str) -> None:

@@ -169,10 +169,8 @@ def _gap(task: Task, attempt: TaskAttempt, following: TaskAttempt | None) -> Ite
     start_ms, end_ms = attempt.finished_unix_ms, following.started_unix_ms if following else task.finished_unix_ms
     if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != "waiting":
         return
-    if attempt.is_rate_limited or attempt.is_over_quota:
-        name = "Waiting for the provider's rate limit" if attempt.is_rate_limited else "Waiting for a quota"
-    else:
-        name = "Suspended" if attempt.outcome == "suspended" else "Waiting to run again"
+    names = {"suspended": "Suspended", "paused": "Paused", "outage": "Waiting for a provider"}
+    name = "Waiting for a quota" if attempt.is_over_quota else names.get(attempt.outcome, "Waiting to run again")
     yield Row("queue", name, start_ms, end_ms)
 
 

@@ -96,8 +96,9 @@ def for_counters(service: Service, config_path: Path) -> Service:
 
 
 def _as_worker(service: Service, config: ClusterConfig, arguments: list[str]) -> Service:
-    # Tasks and shutdown hooks each get one grace period, in addition to the handoff.
-    timeout_s = service.stop_timeout_s + round(2 * worker_settings(config, service.id).stop_grace_s)
+    # Steps, requests and shutdown hooks each get a grace period, in addition to the handoff.
+    worker = worker_settings(config, service.id)
+    timeout_s = service.stop_timeout_s + round(worker.step_grace_s + 2 * worker.stop_grace_s)
     return replace(service, arguments=[*WORKER, *arguments], stop_timeout_s=timeout_s)
 
 

@@ -40,6 +40,7 @@ def app_cluster(
 
     The app's module may be in the repository or in `directory`.
     """
+    worker_settings.setdefault("step_grace_s", worker_settings.get("stop_grace_s", 5.0))
 
     def configure(config: ClusterConfig) -> ClusterConfig:
         return change(

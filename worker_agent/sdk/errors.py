@@ -72,16 +72,14 @@ class RetryAfter(Exception):
 class Throttled(BaseException):
     """Put the task back to wait for `delay_s`, without holding a slot or using up an attempt.
 
-    The user's other tasks with the same name and class wait too. With `pool=True`, meant for a provider's rate limit,
-    the whole pool pauses and then resumes gradually.
+    The user's other tasks with the same name and class wait too.
 
     It is not an `Exception`, and catching it does not help: the attempt commits nothing and runs again later.
     """
 
-    def __init__(self, delay_s: float, reason: str = "", *, pool: bool = False) -> None:
+    def __init__(self, delay_s: float, reason: str = "") -> None:
         super().__init__(_delay_message(delay_s, reason))
         self.delay_s = delay_s
-        self.pool = pool
         self.remember()
 
     def remember(self) -> None:

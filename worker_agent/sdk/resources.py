@@ -34,6 +34,7 @@ class SdkSettings:
     workspace: WorkspaceSettings
     sandbox: SandboxSettings
     blob_bytes_max: int
+    hash_seed: int
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
@@ -49,6 +50,7 @@ class SdkSettings:
             workspace=config.workspace,
             sandbox=config.sandbox,
             blob_bytes_max=config.blobs.user_bytes_max,
+            hash_seed=config.tasks.hash_seed,
         )
 
 

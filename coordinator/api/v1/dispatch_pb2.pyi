@@ -43,8 +43,6 @@ class _ThrottleScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Throttl
     """Not throttled."""
     THROTTLE_SCOPE_USER: _ThrottleScope.ValueType  # 1
     """Those with the same user, name and class."""
-    THROTTLE_SCOPE_POOL: _ThrottleScope.ValueType  # 2
-    """All tasks of the pool."""
     THROTTLE_SCOPE_INSTANCE: _ThrottleScope.ValueType  # 3
     """None: only this instance is full. The task keeps its place in the queue."""
 
@@ -55,8 +53,6 @@ THROTTLE_SCOPE_UNSPECIFIED: ThrottleScope.ValueType  # 0
 """Not throttled."""
 THROTTLE_SCOPE_USER: ThrottleScope.ValueType  # 1
 """Those with the same user, name and class."""
-THROTTLE_SCOPE_POOL: ThrottleScope.ValueType  # 2
-"""All tasks of the pool."""
 THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 3
 """None: only this instance is full. The task keeps its place in the queue."""
 Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
@@ -87,26 +83,6 @@ class InstanceFrame(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @_typing.final
-    class PausesEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.float
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.float = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
     HELLO_FIELD_NUMBER: _builtins.int
     OFFERS_FIELD_NUMBER: _builtins.int
     LOADS_FIELD_NUMBER: _builtins.int
@@ -115,7 +91,6 @@ class InstanceFrame(_message.Message):
     IS_HEARTBEAT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     STRAYS_FIELD_NUMBER: _builtins.int
-    PAUSES_FIELD_NUMBER: _builtins.int
     sent_s: _builtins.float
     """The instance's monotonic clock."""
     is_heartbeat: _builtins.bool
@@ -144,10 +119,6 @@ class InstanceFrame(_message.Message):
     def strays(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """In a heartbeat: the task ids, by attempt id, of attempts that are unconfirmed. Their owner reclaims or revokes them."""
 
-    @_builtins.property
-    def pauses(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """By pool: a provider has throttled one of its tasks for this many seconds."""
-
     def __init__(
         self,
         *,
@@ -159,11 +130,10 @@ class InstanceFrame(_message.Message):
         is_heartbeat: _builtins.bool = ...,
         held: _abc.Iterable[_builtins.int] | None = ...,
         strays: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
-        pauses: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "hello", b"hello", "is_heartbeat", b"is_heartbeat", "loads", b"loads", "messages", b"messages", "offers", b"offers", "pauses", b"pauses", "sent_s", b"sent_s", "strays", b"strays"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "hello", b"hello", "is_heartbeat", b"is_heartbeat", "loads", b"loads", "messages", b"messages", "offers", b"offers", "sent_s", b"sent_s", "strays", b"strays"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -585,7 +555,7 @@ class AttemptResult(_message.Message):
     error: _builtins.str
     """One line, otherwise."""
     retry_after_s: _builtins.float
-    """If positive, replaces the backoff before the next attempt."""
+    """If positive, replaces the backoff before the next attempt. With OUTAGE, it is the least delay."""
     throttle: Global___ThrottleScope.ValueType
     """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
     steps_aside: _builtins.bool

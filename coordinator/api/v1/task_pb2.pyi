@@ -30,7 +30,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_UNSPECIFIED: _TaskState.ValueType  # 0
     """Not a state."""
     TASK_STATE_WAITING: _TaskState.ValueType  # 1
-    """Queued, delayed, backing off or suspended."""
+    """Queued, delayed, backing off, suspended or paused."""
     TASK_STATE_RUNNING: _TaskState.ValueType  # 2
     """Claimed by an instance."""
     TASK_STATE_SUCCEEDED: _TaskState.ValueType  # 3
@@ -52,7 +52,7 @@ class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
 TASK_STATE_UNSPECIFIED: TaskState.ValueType  # 0
 """Not a state."""
 TASK_STATE_WAITING: TaskState.ValueType  # 1
-"""Queued, delayed, backing off or suspended."""
+"""Queued, delayed, backing off, suspended or paused."""
 TASK_STATE_RUNNING: TaskState.ValueType  # 2
 """Claimed by an instance."""
 TASK_STATE_SUCCEEDED: TaskState.ValueType  # 3
@@ -86,7 +86,7 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     ATTEMPT_OUTCOME_TIMED_OUT: _AttemptOutcome.ValueType  # 4
     """The time limit passed. Retried."""
     ATTEMPT_OUTCOME_LOST: _AttemptOutcome.ValueType  # 5
-    """The worker died or the lease expired. Retried."""
+    """The worker died or the lease expired. Retried. The first few since its last finished step use up no attempt."""
     ATTEMPT_OUTCOME_CANCELLED: _AttemptOutcome.ValueType  # 6
     """Stopped because the task was cancelled."""
     ATTEMPT_OUTCOME_RELEASED: _AttemptOutcome.ValueType  # 7
@@ -116,7 +116,7 @@ ATTEMPT_OUTCOME_REJECTED: AttemptOutcome.ValueType  # 3
 ATTEMPT_OUTCOME_TIMED_OUT: AttemptOutcome.ValueType  # 4
 """The time limit passed. Retried."""
 ATTEMPT_OUTCOME_LOST: AttemptOutcome.ValueType  # 5
-"""The worker died or the lease expired. Retried."""
+"""The worker died or the lease expired. Retried. The first few since its last finished step use up no attempt."""
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome.ValueType  # 6
 """Stopped because the task was cancelled."""
 ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
@@ -371,12 +371,10 @@ class TaskAttempt(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
-    IS_RATE_LIMITED_FIELD_NUMBER: _builtins.int
     IS_OVER_QUOTA_FIELD_NUMBER: _builtins.int
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
-    IS_IDLE_FIELD_NUMBER: _builtins.int
     APP_VERSION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a replay."""
@@ -394,8 +392,6 @@ class TaskAttempt(_message.Message):
     """One line, such as "ValueError: no such city"."""
     tokens: _builtins.float
     """Model tokens charged to it. Set when the worker reports its end."""
-    is_rate_limited: _builtins.bool
-    """It ended to wait for a provider's rate limit."""
     is_over_quota: _builtins.bool
     """It ended to wait for a quota, or for a limit that concerns only its user."""
     cost_usd: _builtins.float
@@ -404,8 +400,6 @@ class TaskAttempt(_message.Message):
     """Model calls whose price is unknown."""
     output_tokens: _builtins.float
     """The part of `tokens` that models generated."""
-    is_idle: _builtins.bool
-    """While it runs: all of its branches wait. Afterwards: a crash ended it in that state, and did not count as a failure."""
     app_version: _builtins.str
     """The version of the app's code that ran it."""
     def __init__(
@@ -419,17 +413,15 @@ class TaskAttempt(_message.Message):
         outcome: Global___AttemptOutcome.ValueType = ...,
         error: _builtins.str = ...,
         tokens: _builtins.float = ...,
-        is_rate_limited: _builtins.bool = ...,
         is_over_quota: _builtins.bool = ...,
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
         output_tokens: _builtins.float = ...,
-        is_idle: _builtins.bool = ...,
         app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_idle", b"is_idle", "is_over_quota", b"is_over_quota", "is_rate_limited", b"is_rate_limited", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -648,6 +640,9 @@ class Task(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     ATTEMPTS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    PAUSES_FIELD_NUMBER: _builtins.int
+    OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
@@ -701,11 +696,17 @@ class Task(_message.Message):
     error: _builtins.str
     """Why it failed, expired or was cancelled."""
     failures: _builtins.int
-    """Attempts that count towards `attempts_max`."""
+    """Attempts since its last finished step that count towards `attempts_max`."""
+    losses: _builtins.int
+    """Attempts since then that it has lost through no known fault of its own."""
+    pauses: _builtins.int
+    """Attempts in a row that were paused; 0 once it has got further."""
+    outage_unix_ms: _builtins.int
+    """Since when it waits for a provider; 0 once it has got further."""
     attempts_max: _builtins.int
-    """Total number of runs allowed."""
+    """It fails after this many failures without a finished step between them."""
     timeout_s: _builtins.float
-    """Time limit of one attempt."""
+    """How long it may run without finishing a step."""
     serial: _builtins.bool
     """See TaskDefinition."""
     submitted_unix_ms: _builtins.int
@@ -798,6 +799,9 @@ class Task(_message.Message):
         error: _builtins.str = ...,
         attempts: _abc.Iterable[Global___TaskAttempt] | None = ...,
         failures: _builtins.int = ...,
+        losses: _builtins.int = ...,
+        pauses: _builtins.int = ...,
+        outage_unix_ms: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
         serial: _builtins.bool = ...,
@@ -835,7 +839,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "name", b"name", "next_task_id", b"next_task_id", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1180,6 +1184,9 @@ class StreamTaskResponse(_message.Message):
 
     OUTPUT_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
+    WAITING_REASON_FIELD_NUMBER: _builtins.int
+    waiting_reason: _builtins.str
+    """See TaskUpdate."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
         """In order."""
@@ -1193,10 +1200,11 @@ class StreamTaskResponse(_message.Message):
         *,
         output: _abc.Iterable[Global___TaskOutput] | None = ...,
         task: Global___Task | None = ...,
+        waiting_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["output", b"output", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["output", b"output", "task", b"task", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1280,8 +1288,11 @@ class TaskUpdate(_message.Message):
     OUTPUT_FIELD_NUMBER: _builtins.int
     TASK_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    WAITING_REASON_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The subscription."""
+    waiting_reason: _builtins.str
+    """For a reader of output: the task has begun to wait for a provider, or was paused. See Task."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
         """In order."""
@@ -1301,10 +1312,11 @@ class TaskUpdate(_message.Message):
         output: _abc.Iterable[Global___TaskOutput] | None = ...,
         task: Global___Task | None = ...,
         error: _cluster_pb2.ErrorDetail | None = ...,
+        waiting_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "number", b"number", "output", b"output", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "number", b"number", "output", b"output", "task", b"task", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1586,6 +1598,7 @@ class ResolveDeadLettersRequest(_message.Message):
     DROP_FIELD_NUMBER: _builtins.int
     IS_ROUTED_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """All dead letters that match `pool` and `queue`."""
@@ -1599,9 +1612,11 @@ class ResolveDeadLettersRequest(_message.Message):
     """See TaskService."""
     expired: _builtins.bool
     """With `all`: select the expired tasks instead of the dead letters. `ids` may always name either."""
+    paused: _builtins.bool
+    """With `all`: select the paused tasks instead, and try them again now. `ids` may always name them, except to drop."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """These tasks. Those that are not dead letters are skipped."""
+        """These tasks. Those that are not dead letters, expired or paused are skipped."""
 
     @_builtins.property
     def credential(self) -> Global___TaskCredential:
@@ -1617,11 +1632,12 @@ class ResolveDeadLettersRequest(_message.Message):
         drop: _builtins.bool = ...,
         is_routed: _builtins.bool = ...,
         expired: _builtins.bool = ...,
+        paused: _builtins.bool = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "is_routed", b"is_routed", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "is_routed", b"is_routed", "paused", b"paused", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -329,7 +329,10 @@ class WorkerSettings:
     total_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
     """Output kept for all runs together. The oldest is deleted first."""
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
-    """Time between asking a run to stop and killing it. At shutdown, tasks and app hooks each get this long."""
+    """Time between asking a run to stop and killing it. At shutdown, open HTTP requests and then app hooks each get
+    this long."""
+    step_grace_s: Annotated[float, Range(0, 3600)] = 60.0
+    """How long the steps in flight may take after SIGTERM. After Ctrl-C, they get at most `stop_grace_s`."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()

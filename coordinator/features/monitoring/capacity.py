@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from coordinator.api.v1.metrics_pb2 import CapacityIndicator, CapacityPlan, GetCapacityResponse
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.expression import parse
-from coordinator.features.monitoring.provider import PROVIDER_RATE_LIMITED
+from coordinator.features.monitoring.provider import PROVIDER_UNAVAILABLE
 from coordinator.features.monitoring.registry import METRICS
 
 LEVELS = ("no data", "ok", "warning", "critical", "emergency")
@@ -58,7 +58,7 @@ def assess(values: Mapping[str, float]) -> GetCapacityResponse:
             metric, title = ALTERNATIVES[metric]
         results = [parse(f"{metric} > {threshold}").evaluate(values) for threshold in thresholds]
         level = LEVELS[0 if None in results else 1 + results.count(True)]
-        if metric == "tasks_throttled" and parse(PROVIDER_RATE_LIMITED).evaluate(values):
+        if metric == "tasks_throttled" and parse(PROVIDER_UNAVAILABLE).evaluate(values):
             level = max(level, "critical", key=LEVELS.index)  # However few they are, none of them gets through.
         unit, value = METRICS[metric].unit, values.get(metric)
         indicators.append(

@@ -3,7 +3,7 @@
 Each needs more evidence than one unlucky call gives.
 """
 
-PROVIDER_RATE_LIMITED = "throttled_time > 20s"
+PROVIDER_UNAVAILABLE = "throttled_time > 20s"
 PROVIDER_FAILING = "gpt_failure_percent > 50% and gpt_errors_per_min > 3/min"
 PROVIDER_SLOW = "gpt_calls_unanswered >= 3 and gpt_replies_per_min == 0 and usual_quiet_time < 30s"
 """A hang begins like this, but so do a few long calls to a healthy model."""

@@ -490,9 +490,16 @@ class AsyncQueuesClient(Namespace):
         return replace(page, tasks=tasks)
 
     async def replay(
-        self, ids: Sequence[str] = (), *, all: bool = False, pool: str = "", queue: str = "", expired: bool = False
+        self,
+        ids: Sequence[str] = (),
+        *,
+        all: bool = False,
+        pool: str = "",
+        queue: str = "",
+        expired: bool = False,
+        paused: bool = False,
     ) -> int:
-        """Queue dead letters or expired tasks again, and return how many. Finished steps are kept.
+        """Queue dead letters, expired or paused tasks again, and return how many. Finished steps are kept.
 
         Args:
             ids: The ids of the tasks.
@@ -500,12 +507,13 @@ class AsyncQueuesClient(Namespace):
             pool: Only this pool. By default, all.
             queue: Only this queue: "critical", "high", "normal" or "background".
             expired: Make `all` select expired tasks instead of dead letters.
+            paused: Make `all` select paused tasks instead.
 
         Raises:
             Refused: A task is a run of a schedule that has an unfinished run. The other tasks were replayed.
         """
         request = task_pb2.ResolveDeadLettersRequest(
-            ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired
+            ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired, paused=paused
         )
         return await self._router.resolve_dead_letters(request)
 

@@ -31,6 +31,8 @@ LIST_TASKS_MAX = 10_000
 NEVER_MS = 10**14
 """The time of what has none, such as the expiry of a task that has waited."""
 ERROR_CHARS_MAX = 1_024
+CAUSE = "; cause: "
+"""Divides the waiting reason of a task that is in an outage or paused. A user's token gets only what precedes it."""
 TAKEN_MAX = 32
 """Messages that one commit can take."""
 INTERRUPTIONS_MAX = 5

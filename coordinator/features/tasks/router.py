@@ -345,9 +345,10 @@ class TaskRouter:
                 stream = await self._stream_to(place, failure)
                 subscription = stream.subscribe(task_id, after, self._credential() if self._credential else None)
                 while not (update := await subscription.next()).HasField("task"):
-                    last, failure = update.output[-1], None
+                    if update.output:
+                        last, failure = update.output[-1], None
+                        after = task_pb2.TaskOutput(stage=last.stage, index=last.index, attempt=last.attempt)
                     yield update
-                    after = task_pb2.TaskOutput(stage=last.stage, index=last.index, attempt=last.attempt)
                 yield update
                 return
             except CoordinatorError as error:
@@ -406,6 +407,8 @@ class TaskRouter:
         """
         if bool(request.ids) == request.all:
             raise errors.InvalidRequest("select dead letters either by id or with `all`")
+        if request.paused and (request.expired or request.drop):
+            raise errors.InvalidRequest("`paused` does not go with `expired` or `drop`; select one kind of task")
         if request.all:
             await self._pools(request.pool)
             responses, silent = await self._gather("ResolveDeadLetters", request, self._timeout_s, is_cumulative=True)

@@ -1,5 +1,6 @@
 """The [tasks] section of cluster.toml."""
 
+import secrets
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
@@ -93,9 +94,9 @@ class TaskSettings:
     """An instance that cannot reach a task's owner for this long loses that task. Keep it above the shard
     failover time."""
     attempts_max: Annotated[int, Range(1, 1000)] = 3
-    """Default number of runs before a task becomes a dead letter."""
+    """Default number of failed runs, without a finished step between them, that make a task a dead letter."""
     timeout_s: Annotated[float, Range(0.01, 30 * DAY_S)] = 600.0
-    """Default time limit of one attempt."""
+    """Default time for which a task may run without finishing a step."""
     backoff_s: Annotated[float, Range(0, DAY_S), Compare("at most", "backoff_s_max")] = 1.0
     """Wait before the first retry, plus up to 25% jitter. It doubles with each failure."""
     backoff_s_max: Annotated[float, Range(0, DAY_S)] = 60.0
@@ -113,8 +114,17 @@ class TaskSettings:
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
     """Size of one user's unfinished tasks and dead letters, with their journals, at which further submissions and
     signals are refused. Tasks without a user are spread over 64 such shares. Values stored as blobs do not count."""
+    hash_seed: Annotated[int, Range(0, 2**32 - 1)] = 0
+    """PYTHONHASHSEED of all handler processes, so that a replay iterates over a set in the same order. `clusterctl
+    init` and `dev` choose a random one. Do the same in a file of your own, so that callers cannot craft colliding keys.
+    A change can pause unfinished tasks."""
     pools: tuple[PoolSettings, ...] = ()
     sources: tuple[SourceSettings, ...] = ()
+
+    @classmethod
+    def of_new_cluster(cls) -> "TaskSettings":
+        """Return the defaults with a random hash seed."""
+        return cls(hash_seed=secrets.randbits(32))
 
     def pool(self, name: str) -> PoolSettings:
         """Return a pool's settings, or the defaults if it has none."""

@@ -135,7 +135,7 @@ def test_a_provider_that_only_answers_429(operator: Operator) -> None:
     operator.provider.status, operator.provider.headers["Retry-After"] = 429, "1"
     for _ in range(30):
         operator.client.tasks.submit("ask", {})
-    operator.wait_for_page("provider_rate_limited", cause := f"{ENDPOINT} returned HTTP 429")
+    operator.wait_for_page("provider_unavailable", cause := f"{ENDPOINT} returned HTTP 429")
     operator.wait_for_first_problem(cause)
     wait_for_bottleneck(operator, cause)
     wait_until(lambda: "Throttled tasks" in operator.clusterctl("capacity", "show"), "the queue is shown")

@@ -28,7 +28,7 @@ def test_a_provider_that_only_answers_429_pages_within_three_minutes(tmp_path: P
         for number in range(150):
             operator.client.tasks.submit("ask", {}, user=f"user-{number}")
         assert cause in wait_until(lambda: own_problems(operator.client), "a problem is shown")[0]
-        operator.wait_for_page("provider_rate_limited", cause, timeout_s=PAGE_S - 30)
+        operator.wait_for_page("provider_unavailable", cause, timeout_s=PAGE_S - 30)
         operator.wait_for_first_problem(cause)
         assert cause in operator.clusterctl("bottlenecks")
 

@@ -4,7 +4,7 @@ import asyncio
 import os
 import time
 
-from worker_agent import App, Context, Throttled
+from worker_agent import App, Context
 
 app = App()
 
@@ -45,11 +45,6 @@ async def work(ctx: Context, children: int = 0) -> tuple[float, float]:
     began_s = time.time()
     await asyncio.sleep(0.03)
     return began_s, time.time()
-
-
-@app.task(pool="provider", attempts_max=1)
-async def rate_limited() -> None:
-    raise Throttled(60, "the provider returned 429", pool=True)
 
 
 @app.task

@@ -60,7 +60,7 @@ x-agent: &agent
     redis: {condition: service_started}
     postgres: {condition: service_started}
     rabbitmq: {condition: service_healthy}
-  stop_grace_period: 75s  # Twice worker.stop_grace_s, plus the handoff.
+  stop_grace_period: 135s  # worker.step_grace_s + 2 * stop_grace_s, plus the handoff.
   healthcheck:
     <<: *probe
     test: [CMD, curl, -fsS, "http://127.0.0.1:7401/health/ready"]

@@ -7,8 +7,12 @@ app: worker_agent.examples.agent:app
 shardReplicas: 3
 minInSync: 2
 
-# How long running tasks may take to finish when a pod stops.
+# When a pod stops: how long the steps in flight may take, and then open requests and shutdown hooks each.
+stepGraceSeconds: 60
 stopGraceSeconds: 30
+
+# Choose a random number up to 4294967295 for a new cluster, and never change it. See tasks.hash_seed.
+hashSeed: 0
 
 # More of cluster.toml, such as [scaling.pools.gpt] or cron jobs. Put secrets into envFrom instead.
 config: ""

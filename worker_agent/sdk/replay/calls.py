@@ -292,7 +292,7 @@ class Replay:
         if self._error:
             raise self._error
         if raised := [each for each in self._scope.throttles if each.__traceback__]:
-            raise max(raised, key=lambda each: (each.pool, each.delay_s))
+            raise max(raised, key=lambda each: each.delay_s)
 
     def explain(self, error: BaseException) -> None:
         """Add a note to an error that ends the attempt, if it comes from a failure that no retry can change."""

@@ -126,7 +126,7 @@ class LoadMeter:
             row = rows[lane.priority]
             if not any(lane.name in each.names for each in pool.offers.values()):
                 stats.unoffered[lane.name] += lane.size
-            if pool.is_throttled(now_ms) or pool.dispatcher.is_backed_up(lane.head):
+            if (lane.is_in_outage and pool.offers) or pool.dispatcher.is_backed_up(lane.head):
                 row.ready -= lane.size
                 row.blocked += lane.size
             else:
@@ -149,22 +149,21 @@ class LoadMeter:
             found = [whole, samples[Subject("class", CLASSES[priority].name)]]
             return [*found, samples[Subject("stage", stage)]] if stage else found
 
-        is_throttled, active = pool.is_throttled(now_ms), set[Priority]()
+        active = set[Priority]()
         whole.values.update(slots=sum(each.status.slots for each in pool.usable_offers()), dead_letters=0)
         for priority, stage, phase, count in self._counts():
             if phase is None:
                 whole.add("dead_letters", count)
                 continue
-            metric = "tasks_delayed" if is_throttled and phase is Phase.READY else _PHASE_METRICS.get(phase)
             for sample in affected(priority, stage):
-                sample.add(metric or "tasks_delayed", count)
+                sample.add(_PHASE_METRICS.get(phase, "tasks_delayed"), count)
             active.update([priority] if count else [])
         for claim in pool.claims:
             for sample in affected(claim.entry.priority, claim.entry.stage) if claim.report.idle_since_unix_ms else ():
                 sample.add("busy_slots", -1)
                 sample.add("tasks_delayed", 1)
         runnable = []
-        for lane in () if is_throttled else pool.ready.lanes.values():
+        for lane in pool.ready.lanes.values():
             # More instances would not start these tasks any sooner, so they are not demand.
             is_blocked, is_limited = pool.dispatcher.is_backed_up(lane.head), pool.is_rate_limited(lane, now_s)
             if not is_blocked and not is_limited:

@@ -103,9 +103,6 @@ class Dispatcher:
             if (pool := self.pools.get(load.pool)) and (offer := pool.offers.get(instance.id)):
                 offer.load.CopyFrom(load)
                 self.changed_pools.add(pool)
-        for name, delay_s in frame.pauses.items():
-            if (pool := self.pools.get(name)) and instance.id in pool.offers:
-                pool.pause(delay_s)
 
     def set_silent(self, instance: Instance, is_silent: bool) -> None:
         """Stop or resume offering tasks to an instance that is still connected."""

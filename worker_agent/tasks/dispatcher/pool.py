@@ -16,14 +16,16 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolDemand, PoolOffer
+from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import QueueFull, WouldMissDeadline
 from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
 from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
-from worker_agent.tasks.dispatcher.load import LoadMeter
+from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX, LoadMeter
+from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
 from worker_agent.tasks.dispatcher.queues import Entry, Lane, Phase, ReadyQueues, Run
-from worker_agent.tasks.dispatcher.throttles import FlowGates, Gate, ThrottledTasks
+from worker_agent.tasks.dispatcher.throttles import FlowGates
 
 if TYPE_CHECKING:
     from worker_agent.tasks.dispatcher.machine import Dispatcher
@@ -50,7 +52,7 @@ class Pool:
         self.ready = ReadyQueues(dispatcher.user_weight)
         self.forecast = deadlines.Forecast()
         self.gates = FlowGates()
-        self.throttled = ThrottledTasks()
+        self.obstacles = Obstacles()
         self.balancer = PoolBalancer(dispatcher.rng, self.settings)
         self.meter = LoadMeter(self, dispatcher.clock.monotonic())
         self.counts = Counter[tuple[int, str, Phase | None]]()
@@ -61,7 +63,6 @@ class Pool:
         self._clock = dispatcher.clock
         self._user_sizes = Counter[tuple[str, str]]()
         """By queue and user, the tasks in memory; by "" and user, the running ones."""
-        self._gate: Gate | None = None
         self._background_at_s = -math.inf
         self._submitters = [("", -math.inf)] * 2
         """The last two users who submitted, and when."""
@@ -84,11 +85,15 @@ class Pool:
             self.count_queued(entry.queue, entry.user, change)
         if change := (phase is Phase.RUNNING) - (old is Phase.RUNNING):
             add_count(self._user_sizes, ("", entry.user), change)
+            if entry.is_in_outage and change > 0:
+                self.obstacles.retrying.add(entry)
+            else:
+                self.obstacles.retrying.discard(entry)
         entry.phase = phase
         if phase is Phase.READY:
             self.ready.add(entry)
-        elif phase is None:
-            self.throttled.remove(entry)
+        elif phase is None and entry.has_run:
+            self.obstacles.remove(entry)
         self.dispatcher.changed_pools.add(self)
 
     def count_queued(self, queue: str, user: str, change: int) -> None:
@@ -99,6 +104,22 @@ class Pool:
     def release(self, entry: Entry) -> None:
         """Queue a task that needs only a slot."""
         self.move(entry, Phase.THROTTLED if self.gates.park(entry) else Phase.READY)
+
+    def track(self, entry: Entry, task: Task) -> None:
+        """Follow a task that has run before, and is being queued or loaded. A paused one tries each version once."""
+        self.obstacles.update(entry, task)
+        if task.pauses:
+            tried = {each.app_version for each in ended_attempts(task)[-task.pauses :]}
+            if untried := self._versions_for(entry) - tried:
+                entry.owner.resume(entry, min(untried))
+
+    def on_progress(self, entry: Entry) -> None:
+        """Take note that a running task has finished a step or committed."""
+        self.obstacles.remove(entry)
+        if entry.is_in_outage:
+            entry.is_in_outage = False
+            self.obstacles.note_recovery(entry.name, self._clock.wall_ms())
+            self.dispatcher.changed_pools.add(self)
 
     def admit(self, entry: Entry, buffer: int, line_wait_s: float | None) -> None:
         """Raise QueueFull unless there is room for a new task.
@@ -164,7 +185,9 @@ class Pool:
         )
         self.meter.on_end(claim, result, duration_ms, now_ms)
         has_failed = result.outcome in RETRIED_OUTCOMES
-        entry.avoid = claim.instance.id if has_failed else ""
+        entry.avoid, entry.version = claim.instance.id if has_failed else "", ""
+        if succeeded:
+            self.obstacles.note_recovery(entry.name, now_ms)
         if succeeded or (has_failed and not is_late and not result.is_child_late):
             self.balancer.record(claim.instance.id, duration_ms, succeeded, now_s, entry.user)
         if (run := entry.run) is None:  # An adopted attempt's time includes the failover.
@@ -184,32 +207,27 @@ class Pool:
     def after_end(self, claim: Claim, result: AttemptResult) -> None:
         """Apply an attempt's throttle, once its task has been queued again or has ended."""
         entry = claim.entry
-        if entry.phase and (result.throttle or not self.throttled.is_empty):
-            self.throttled.update(entry, claim.task)
         if not result.throttle:
             if successor := self.gates.release_successor(entry):
                 self.move(successor, Phase.READY)
         elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER:
             self.gates.close(entry, self._clock.wall_ms(), result.retry_after_s)
-        elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
-            self.pause(result.retry_after_s)
         elif entry.phase is Phase.READY and entry.pool == self.name:
             self.ready.move_to_front(entry)
-
-    def pause(self, delay_s: float) -> None:
-        """Start nothing for a delay, because a provider has throttled the pool."""
-        self._gate = self._gate or Gate()
-        self._gate.close(self._clock.wall_ms(), delay_s)
-        self.dispatcher.changed_pools.add(self)
 
     # Instances
 
     def set_offer(self, instance: Instance, sent: PoolOffer) -> None:
-        """Take what an instance offers."""
+        """Take what an instance offers. One that begins to serve a version resumes the tasks that others paused."""
         status = dispatch_pb2.InstanceStatus.FromString(sent.status.SerializeToString())  # Lets go of the frame.
         offer = self.offers.setdefault(instance.id, Offer(instance, frozenset(), status))
+        served = self._served_version(offer)
         offer.names, offer.status = frozenset(sent.task_names), status
         self.balancer.update(instance.id, status, self._clock.monotonic())
+        if (version := self._served_version(offer)) and version != served:
+            for entry, pause in self.obstacles.paused.items():
+                if pause.version != version and _offers(offer, entry):
+                    entry.owner.resume(entry, version)
         self.dispatcher.changed_pools.add(self)
 
     def remove_offer(self, instance_id: str) -> None:
@@ -229,7 +247,23 @@ class Pool:
         return [each for each in self.offers.values() if not self.excluded_reason(each)]
 
     def _usable_for(self, entry: Entry) -> list[Offer]:
-        return [each for each in self.usable_offers() if _may_run(each, entry)]
+        return [each for each in self.usable_offers() if self._may_run(each, entry)]
+
+    def _served_version(self, offer: Offer) -> str:
+        """Return the version of an instance's app, or "" if it takes no tasks."""
+        return (
+            offer.status.app_version[:VERSION_CHARS_MAX]
+            if offer.status.slots and not self.excluded_reason(offer)
+            else ""
+        )
+
+    def _versions_for(self, entry: Entry) -> set[str]:
+        return {self._served_version(each) for each in self.offers.values() if _offers(each, entry)} - {""}
+
+    def _may_run(self, offer: Offer, entry: Entry) -> bool:
+        if entry.version and entry.version != self._served_version(offer):
+            return _offers(offer, entry) and entry.version not in self._versions_for(entry)
+        return _offers(offer, entry)
 
     # Dispatch
 
@@ -239,8 +273,6 @@ class Pool:
         for entry in self.gates.release_due(now_ms):
             self.move(entry, Phase.READY)
         self.wake_at_s = math.inf
-        if self._gate and not self.is_throttled(now_ms):
-            self._gate = None
         if self.ready.lanes or self._has_demand or self.settings.reserved_slots:
             usable = self.usable_offers()
             self._divide_reserve(usable)
@@ -248,8 +280,7 @@ class Pool:
             self._announce(usable, now_s, now_ms)
         wakes_s = [self.wake_at_s, now_s + (self.gates.next_timer_ms - now_ms) / 1000]
         if self.ready.lanes or self._has_demand:
-            opens_s = now_s + (self._gate.next_ms - now_ms) / 1000 if self._gate else now_s
-            wakes_s += [each for each in (now_s + RECHECK_S, opens_s, self._background_at_s) if each > now_s]
+            wakes_s += [each for each in (now_s + RECHECK_S, self._background_at_s) if each > now_s]
         self.wake_at_s = min(wakes_s)
 
     def _claim_slots(self, free: list[Offer], now_s: float, now_ms: int) -> None:
@@ -290,7 +321,7 @@ class Pool:
 
     def _pick(self, entry: Entry, free: list[Offer], now_s: float) -> Offer | None:
         is_urgent = entry.priority == P0
-        allowed = [each for each in free if _may_run(each, entry) and each.free_slots(is_urgent) > 0]
+        allowed = [each for each in free if self._may_run(each, entry) and each.free_slots(is_urgent) > 0]
         if is_urgent:
             allowed = [each for each in allowed if each.status.is_dedicated] or allowed
         if not allowed:
@@ -302,8 +333,6 @@ class Pool:
         return self.offers[chosen] if chosen else None
 
     def _claim(self, entry: Entry, offer: Offer, now_s: float, now_ms: int) -> None:
-        if self._gate:
-            self._gate.admitted += 1
         if entry.priority == BACKGROUND:
             self._background_at_s = max(self._background_at_s, now_s - BACKGROUND_BURST_S) + self._background_interval_s
         entry.run = entry.run or Run(now_ms)
@@ -320,7 +349,7 @@ class Pool:
         self._has_demand = False
         for offer in self.offers.values():
             old, new = offer.demand, PoolDemand(pool=self.name, reserved_slots=offer.reserved_slots)
-            if waiting := [lane for lane in lanes if _may_run(offer, lane.head)] if offer in usable else []:
+            if waiting := [lane for lane in lanes if self._may_run(offer, lane.head)] if offer in usable else []:
                 new.priority = min(lane.priority for lane in waiting)
                 urgent = [lane for lane in waiting if lane.priority == new.priority]
                 # Two digits are enough for a lottery, and keep a long backlog from changing with every task.
@@ -353,13 +382,19 @@ class Pool:
 
     def hold_reason(self, entry: Entry) -> str:
         """Return why a ready task may not take a free slot, or ""."""
-        if self._gate and self._gate.next_ms > self._clock.wall_ms():
-            return f"pool {self.name} is throttled by a provider"
+        if entry.is_in_outage and self._has_enough_retries():
+            return "half of the slots are already trying a provider again"
         if entry.next_stage and self.dispatcher.is_backed_up(entry):
             return "back pressure: the buffer of the next stage is full"
         if entry.priority == BACKGROUND and self._background_at_s > self._clock.monotonic():
             return f"the background queue is limited to {self.settings.background_per_s:g} tasks per second"
         return "the remaining slots are kept for other users" if self._has_full_share(entry.user) else ""
+
+    def _has_enough_retries(self) -> bool:
+        """Return whether tasks in an outage hold half of the slots. However many they are, others get the rest."""
+        running = len(self.obstacles.retrying)
+        slots = sum(each.status.slots for each in self.usable_offers())
+        return running > 0 and running + self.dispatcher.others[f"retries {self.name}"] >= slots // 2
 
     def _has_full_share(self, user: str) -> bool:
         """Return whether a user already holds 90 % of the slots of a pool that others use too.
@@ -383,12 +418,10 @@ class Pool:
     def _background_interval_s(self) -> float:
         return (1 + self.dispatcher.others[f"background {self.name}"]) / self.settings.background_per_s
 
-    def is_throttled(self, now_ms: int) -> bool:
-        """Return whether a provider has recently throttled the pool, so that more instances would not help."""
-        return self._gate is not None and now_ms < self._gate.ends_ms
-
     def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
-        """Return whether a lane waits for a rate limit instead of a slot."""
+        """Return whether a lane waits for a provider or a rate limit, so that more instances would not help."""
+        if lane.is_in_outage:
+            return any(each.status.slots for each in self.usable_offers())
         # The limit lifts for a moment before each claim. A lane that waits for slots falls a whole burst behind it.
         margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s)
         return lane.priority == BACKGROUND and self._background_at_s > now_s - margin_s
@@ -397,6 +430,7 @@ class Pool:
         """Return this pool's part of `Dispatcher.usage`."""
         usage = Counter({f"queue {self.name} {queue}": size for queue, size in self.queue_sizes.items()})
         usage.update({f"failures {self.name} {name}": count for name, count in self.balancer.failures().items()})
+        usage[f"retries {self.name}"] = len(self.obstacles.retrying)
         for lane in self.ready.lanes.values():
             usage[f"users {self.name} {lane.priority}"] += round(lane.weight)
             usage[f"background {self.name}"] |= lane.priority == BACKGROUND
@@ -407,7 +441,7 @@ class Pool:
         if reason := self.hold_reason(entry):
             return reason
         reasons = {
-            name: self.excluded_reason(each) or ("" if _may_run(each, entry) else "dedicated to P0")
+            name: self.excluded_reason(each) or ("" if _offers(each, entry) else "dedicated to P0")
             for name, each in self.offers.items()
             if entry.name in each.names
         }
@@ -432,7 +466,7 @@ def add_count(counts: Counter[tuple[str, str]], key: tuple[str, str], change: in
         counts.pop(key, None)
 
 
-def _may_run(offer: Offer, entry: Entry) -> bool:
+def _offers(offer: Offer, entry: Entry) -> bool:
     return entry.name in offer.names and (entry.priority == P0 or not offer.status.is_dedicated)
 
 

@@ -3,7 +3,8 @@
 Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
 that can. The more urgent class goes first. Within a class users take turns, in proportion to their weight (deficit
 round robin), and a turn goes to the user's oldest task that can run. Tasks without a user count as one user. Tasks that
-continue work with a deadline have their own lanes, which go first in their class; see deadlines.py.
+continue work with a deadline have their own lanes, which go first in their class; see deadlines.py. Tasks in an outage
+and paused tasks that need one version of the app have their own lanes too.
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it gets one claim ahead of the class
 that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks all new
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from worker_agent.tasks.dispatcher.instances import Offer
 
 AGEING_CLAIMS = 9
+LaneKey = tuple[Priority, str, str, bool, bool, str]
 
 
 class Phase(enum.IntEnum):
@@ -44,7 +46,7 @@ class Phase(enum.IntEnum):
     """Parked because its shard does not confirm writes."""
     READY = enum.auto()
     SUSPENDED = enum.auto()
-    """At the head of its line, and waiting for a child."""
+    """Waiting for a child, or paused."""
     RUNNING = enum.auto()
     TAKEN = enum.auto()
     """Reserved for another task's turn."""
@@ -75,6 +77,9 @@ class Source(Protocol):
     def expire(self, entry: Entry, error: str = "") -> None:
         """End a waiting task that is out of time."""
 
+    def resume(self, entry: Entry, version: str = "") -> None:
+        """Try a paused task again now, on an instance with this version of the app if there is one."""
+
     def park(self, entry: Entry) -> None:
         """Take a ready task out of its queue until the owner is no longer stalled."""
 
@@ -86,8 +91,9 @@ class Entry:
     """The fields of a queued or running task that scheduling needs."""
 
     __slots__ = (
-        "avoid", "continues", "due_ms", "expires_ms", "has_deadline", "has_run", "id", "name", "next_buffer",
-        "next_stage", "owner", "phase", "pool", "priority", "queue", "run", "sequence", "stage", "user",
+        "avoid", "continues", "due_ms", "expires_ms", "has_deadline", "has_run", "id", "is_in_outage", "name",
+        "next_buffer", "next_stage", "owner", "phase", "pool", "priority", "queue", "run", "sequence", "stage", "user",
+        "version",
     )  # fmt: skip
 
     def __init__(self, task: Task, owner: Source) -> None:
@@ -105,6 +111,9 @@ class Entry:
         self.has_run = bool(task.attempts)
         self.avoid = ""
         """The instance on which it has just failed."""
+        self.is_in_outage = False
+        self.version = ""
+        """The version of the app that may be able to end its pause. Both are fixed while it is ready."""
         self.stage = self.next_stage = ""
         """"PIPELINE/INDEX", or empty for a plain task."""
         self.next_buffer = 0
@@ -120,9 +129,9 @@ class Entry:
         self.phase: Phase | None = None
 
     @property
-    def lane_key(self) -> tuple[Priority, str, str, bool]:
+    def lane_key(self) -> LaneKey:
         """The first fields of its `Lane`."""
-        return self.priority, self.name, self.stage, self.continues is not None
+        return self.priority, self.name, self.stage, self.continues is not None, self.is_in_outage, self.version
 
 
 Place = tuple[int, int]
@@ -149,6 +158,8 @@ class Lane:
     name: str
     stage: str
     goes_first: bool
+    is_in_outage: bool
+    version: str
     entries: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
     """In the order in which they became ready."""
     users: dict[Place, _User] = field(default_factory=dict)
@@ -205,7 +216,7 @@ class ReadyQueues:
 
     def __init__(self, user_weight: Callable[[str], float]) -> None:
         self._user_weight = user_weight
-        self.lanes: dict[tuple[Priority, str, str, bool], Lane] = {}
+        self.lanes: dict[LaneKey, Lane] = {}
         self._users: dict[tuple[Priority, str], _User] = {}
         self._claims = 0
         self._ticks = itertools.count()

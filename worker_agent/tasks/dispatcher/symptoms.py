@@ -1,6 +1,7 @@
 """Measure whether a dispatcher's work is late, stuck or failing, and say why. Pure.
 
-Notes reach readers and pagers. They name handlers, exception types and hosts, but never quote an error or a user.
+Notes reach readers and pagers. They name handlers, steps, exception types and hosts, and give the reason of an
+`Outage`. They never quote another error or a user.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class SymptomMeter:
         """Add the symptoms to a pool's sample. `lanes` are those that only need a slot."""
         self._report_failures(pool, now_s)
         self._report_waits(pool, source, lanes, now_ms)
-        _report_throttles(pool, source, now_ms)
+        _report_obstacles(pool, source, now_ms)
 
     def _report_failures(self, pool: Sample, now_s: float) -> None:
         rows = [(total / count, total / 100, name) for name, total, count, _ in self._attempts.read(now_s) if total]
@@ -76,24 +77,23 @@ class SymptomMeter:
                     pool.notes[metric] = f"task {lane.name} ({CLASSES[lane.priority].name}) waits: {reason}"
 
 
-def _report_throttles(pool: Sample, source: Pool, now_ms: int) -> None:
-    throttled = source.throttled
-    waiting, running = len(throttled.by_provider) if throttled.stalled_ms(now_ms) else 0, 0
-    if source.is_throttled(now_ms):
-        running = sum(claim.entry in throttled.by_provider for claim in source.claims)
-        queued = sum(lane.size for lane in source.ready.lanes.values())
-        # The two overlap, and counting their union would visit every task.
-        waiting = max(waiting - running, queued)
-    stalled_ms = throttled.stalled_ms(now_ms)
+def _report_obstacles(pool: Sample, source: Pool, now_ms: int) -> None:
+    obstacles, outages = source.obstacles, source.obstacles.outages.values()
     parked = sum(count for (_, _, phase), count in source.counts.items() if phase is Phase.THROTTLED)
+    paused = [entry for entry, pause in obstacles.paused.items() if pause.is_repeated]
+    worst = max(outages, key=lambda each: each.stalled_ms(now_ms), default=None)
     pool.values.update(
-        throttled_slots=running,
-        tasks_throttled=waiting,
-        throttled_time=stalled_ms,
-        tasks_over_quota=len(throttled.by_quota) + parked,
+        throttled_slots=len(obstacles.retrying),
+        tasks_throttled=sum(len(each.entries) for each in outages) - len(obstacles.retrying),
+        throttled_time=worst.stalled_ms(now_ms) if worst else 0,
+        tasks_over_quota=len(obstacles.over_quota) + parked,
+        tasks_paused=len(paused),
     )
-    if stalled_ms:
-        pool.notes["throttled_time"] = throttled.fault or "a handler raises Throttled(pool=True)"
+    if worst:
+        pool.notes["throttled_time"] = pool.notes["tasks_throttled"] = worst.cause
+    if paused:
+        pause = obstacles.paused[entry := min(paused, key=lambda each: each.sequence)]
+        pool.notes["tasks_paused"] = f"task {entry.name}: {pause.cause} (version {pause.version}, task {entry.id})"
 
 
 def _describe_failure(result: AttemptResult | None) -> str:

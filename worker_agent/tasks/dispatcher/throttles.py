@@ -3,8 +3,8 @@
 A throttled attempt closes a gate for its delay. The gate then admits one task, and twice as many in each following
 step, until another attempt is throttled. A backlog of any size therefore costs only a few wasted attempts per delay.
 
-Each dispatcher has one gate for the pool. Each *flow*, the tasks with one user, handler and class, has another while
-it is throttled. Gates are not stored: after a failover, the first throttled attempt closes them again.
+Each *flow*, the tasks with one user, handler and class, has a gate while it is throttled. Gates are not stored: after a
+failover, the first throttled attempt closes them again.
 """
 
 from __future__ import annotations
@@ -13,10 +13,8 @@ import heapq
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import count, takewhile
+from itertools import count
 
-from coordinator.api.v1.task_pb2 import Task, TaskAttempt
-from worker_agent.sdk.llm.errors import describe_fault
 from worker_agent.tasks.dispatcher.queues import Entry, Phase
 
 STEP_MS = 250
@@ -24,24 +22,27 @@ STEPS_MAX = 20
 """A gate is fully open after this many steps without a throttle."""
 PAUSE_S_MAX = 60.0
 RELEASES_PER_TURN = 500
-RETRY_MS = 15_000
-"""A provider that has throttled no task for this long after the last one was due is taken to have recovered."""
 
 Flow = tuple[str, str, int]
 
 
 @dataclass(slots=True)
-class Gate:
+class _Gate:
     """Paces the tasks behind one throttle."""
 
     opens_ms: int = 0
     admitted: int = 0
     """Since it was last closed."""
+    parked: list[tuple[int, int, Entry]] = field(default_factory=list)
+    """A heap of (sequence, tie-breaker, task). Tasks that have left the THROTTLED phase are skipped."""
+    passed: set[str] = field(default_factory=set)
+    wake_ms: float = math.inf
 
     def close(self, now_ms: int, delay_s: float) -> None:
         """Admit nothing for a delay, and then start slowly."""
         self.opens_ms = max(self.opens_ms, now_ms + round(1000 * min(delay_s, PAUSE_S_MAX)))
         self.admitted = 0
+        self.passed.clear()
 
     @property
     def next_ms(self) -> int:
@@ -54,65 +55,8 @@ class Gate:
         return self.opens_ms + STEP_MS * STEPS_MAX
 
 
-@dataclass(slots=True)
-class _FlowGate(Gate):
-    parked: list[tuple[int, int, Entry]] = field(default_factory=list)
-    """A heap of (sequence, tie-breaker, task). Tasks that have left the THROTTLED phase are skipped."""
-    passed: set[str] = field(default_factory=set)
-    wake_ms: float = math.inf
-
-
 def _flow(entry: Entry) -> Flow:
     return entry.user, entry.name, entry.priority
-
-
-class ThrottledTasks:
-    """The unfinished tasks whose latest ended attempt was throttled. Only the metrics use this."""
-
-    def __init__(self) -> None:
-        self.by_provider: set[Entry] = set()
-        self.by_quota: set[Entry] = set()
-        self.fault = ""
-        """What the model endpoint last answered; empty if a handler raised `Throttled` itself."""
-        self._since_ms = self._until_ms = 0
-        """The period in which no task has got past the provider's rate limit. It ends with the longest delay."""
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no task is throttled."""
-        return not self.by_provider and not self.by_quota
-
-    def stalled_ms(self, now_ms: int) -> int:
-        """Return for how long no task has got past a provider's rate limit."""
-        return max(0, now_ms - self._since_ms) if self.by_provider and now_ms < self._until_ms else 0
-
-    def update(self, entry: Entry, task: Task) -> None:
-        """Follow a task whose attempt has ended, or that a new owner has loaded."""
-        self.by_quota.discard(entry)
-        ended = [each for each in reversed(task.attempts) if each.finished_unix_ms]
-        attempt = ended[0] if ended else TaskAttempt()
-        if attempt.is_rate_limited:
-            self.fault = describe_fault(attempt.error)
-            # An agent that makes many calls may end every attempt with a 429, and still get on.
-            has_advanced = self.fault and attempt.tokens
-            if has_advanced or not self.by_provider or attempt.finished_unix_ms >= self._until_ms:
-                self._since_ms = attempt.finished_unix_ms
-            if not has_advanced and entry not in self.by_provider:  # An outage must not look new after a failover.
-                *_, first = takewhile(lambda each: each.is_rate_limited, ended)
-                self._since_ms = min(self._since_ms, first.finished_unix_ms)
-            self._until_ms = max(self._until_ms, task.due_unix_ms + RETRY_MS)
-            self.by_provider.add(entry)
-        elif attempt.is_over_quota:
-            self.by_quota.add(entry)
-            self.by_provider.discard(entry)
-        elif entry in self.by_provider:
-            self.by_provider.remove(entry)
-            self._since_ms = attempt.finished_unix_ms
-
-    def remove(self, entry: Entry) -> None:
-        """Forget a task that has left memory."""
-        self.by_provider.discard(entry)
-        self.by_quota.discard(entry)
 
 
 class FlowGates:
@@ -120,7 +64,7 @@ class FlowGates:
 
     def __init__(self) -> None:
         self._ticks = count()
-        self._gates: dict[Flow, _FlowGate] = {}
+        self._gates: dict[Flow, _Gate] = {}
         self._timers: list[tuple[int, Flow]] = []
 
     @property
@@ -130,9 +74,8 @@ class FlowGates:
 
     def close(self, entry: Entry, now_ms: int, delay_s: float) -> None:
         """Close the gate of a throttled task's flow."""
-        gate = self._gates.setdefault(_flow(entry), _FlowGate())
+        gate = self._gates.setdefault(_flow(entry), _Gate())
         gate.close(now_ms, delay_s)
-        gate.passed.clear()
         self._schedule(_flow(entry), gate.next_ms)
 
     def park(self, entry: Entry) -> bool:
@@ -169,7 +112,7 @@ class FlowGates:
             self._gates[flow].wake_ms = at_ms
             heapq.heappush(self._timers, (at_ms, flow))
 
-    def _pop(self, gate: _FlowGate) -> Entry | None:
+    def _pop(self, gate: _Gate) -> Entry | None:
         while gate.parked:
             entry = heapq.heappop(gate.parked)[2]
             if entry.phase is Phase.THROTTLED:

@@ -253,8 +253,6 @@ class Attempt:
             self._lines.close()
             if result.outcome in FAILED_OUTCOMES and (inputs := self._inputs.encode()):
                 self._add_record(task_pb2.JournalEntry(kind="inputs", value=inputs))
-            if result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
-                holder.pause(self._assignment.pool, result.retry_after_s)
             if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
                 result.wait.CopyFrom(self.pause.condition)
             self._send_report()

@@ -246,10 +246,10 @@ class Executor:
         """See `Supervisor.forget`."""
         await self._supervisor.forget(user)
 
-    async def drain(self) -> None:
-        """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
+    async def drain(self, grace_s: float) -> None:
+        """Start no more steps, and give those in flight this long. The tasks go elsewhere, and use up no attempt."""
         self._is_stopping = True
-        until_s = self._clock.monotonic() + self._settings.stop_grace_s
+        until_s = self._clock.monotonic() + grace_s
         self._send_status()
         # Assignments may be on their way, and their owners must hear that they were declined.
         for _ in range(2):

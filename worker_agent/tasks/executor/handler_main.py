@@ -234,7 +234,7 @@ class _Service:
                 outcome, throttle = task_pb2.ATTEMPT_OUTCOME_OUTAGE, dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
             elif isinstance(error, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
-                throttle = dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER
+                throttle = dispatch_pb2.THROTTLE_SCOPE_USER
             else:
                 if type(error).__name__ == "BdbQuit":  # From pdb.set_trace().
                     error.add_note(_debugging_advice())

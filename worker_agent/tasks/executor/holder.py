@@ -68,7 +68,6 @@ class Stream:
         self.due_offers: set[str] = set()
         self.due_loads: set[str] = set()
         self.sent_loads: dict[str, tuple[int, int, int, int, bool]] = {}
-        self.pauses: dict[str, float] = {}
         self.is_heartbeat_due = False
         self.heartbeat_s = self.answered_s = self.first_unanswered_s = -math.inf
         """When the last heartbeat was sent, the last one that was answered, and the first one after that."""
@@ -134,12 +133,6 @@ class Holder:
             has_grown, pool.slots, pool.spare = slots > pool.slots, slots, spare
             self._on_slots_changed(offer.pool, *(self.streams if has_grown else ()))
 
-    def pause(self, pool: str, delay_s: float) -> None:
-        """Tell all dispatchers that a provider has throttled a pool."""
-        for stream in self.streams:
-            stream.pauses[pool] = max(stream.pauses.get(pool, 0), delay_s)
-            stream.wake()
-
     def set_has_slot(self, held: Held, has_slot: bool) -> None:
         """Give up an attempt's slot, while it waits or for good, or take one again."""
         if has_slot != held.has_slot:
@@ -186,10 +179,9 @@ class Holder:
             message, message_bytes = stream.messages.popleft()
             frame.messages.append(message)
             size_bytes += message_bytes
-        if stream.due_offers or stream.pauses:
+        if stream.due_offers:
             frame.offers.extend(self._offers[each] for each in stream.due_offers)
-            frame.pauses.update(stream.pauses)
-            stream.due_offers, stream.pauses = set(), {}
+            stream.due_offers = set()
         while stream.due_loads:
             pool = stream.due_loads.pop()
             if (load := self._load(stream, pool, now_s)) != stream.sent_loads.get(pool):

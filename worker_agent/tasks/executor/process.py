@@ -330,6 +330,7 @@ class HandlerProcess:
                 command += [SPARE_ARGUMENT] * self._is_spare
                 environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
                 environment |= dict.fromkeys(TEMPORARY_VARIABLES, temporary)
+                environment["PYTHONHASHSEED"] = str(self._sdk.hash_seed)
                 self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
                 _prefer_to_kill(self._child.process_id)
                 exited = asyncio.create_task(self._child.wait())

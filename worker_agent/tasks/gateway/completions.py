@@ -162,8 +162,8 @@ class _Reply:
     async def whole(self) -> bytes:
         """Return the body of a reply that is not streamed."""
 
-        async def collect(outputs: list[task_pb2.TaskOutput]) -> None:
-            self._text.add(outputs)
+        async def collect(update: task_pb2.TaskUpdate) -> None:
+            self._text.add(list(update.output))
 
         task = await self._router.wait(self._task_id)
         if (content := await self._result(task)) is None:
@@ -176,11 +176,13 @@ class _Reply:
     async def stream(self, include_usage: bool) -> bytes:
         """Send the text as it arrives, and return the last events."""
 
-        async def send(outputs: list[task_pb2.TaskOutput]) -> None:
-            if text := self._text.advance(outputs):
+        async def send(update: task_pb2.TaskUpdate) -> None:
+            if text := self._text.advance(outputs := list(update.output)):
                 await self.response.write(self._delta({"content": text}))
             if questions := self._text.questions(outputs):
                 await self.response.write(self._delta({"reasoning_content": questions}))
+            if update.waiting_reason:
+                await self.response.write(self._delta({"reasoning_content": f"[{update.waiting_reason}]\n"}))
 
         await self.response.write(self._delta({"role": "assistant", "content": ""}))
         task = await self._follow(send)
@@ -191,13 +193,13 @@ class _Reply:
             events.append(self._chunk([], usage=await self._usage()))
         return b"".join([*events, b"data: [DONE]\n\n"])
 
-    async def _follow(self, take: Callable[[list[task_pb2.TaskOutput]], Awaitable[None]]) -> task_pb2.Task:
+    async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.Task:
         """Pass on the task's output, and return its final record."""
         size_bytes = 0
         async with aclosing(self._router.stream(self._task_id)) as updates:
             async for update in updates:
                 self._check_size(size_bytes := size_bytes + sum(len(each.value) for each in update.output))
-                await take(list(update.output))
+                await take(update)
         return update.task
 
     async def _result(self, task: task_pb2.Task) -> str | None:

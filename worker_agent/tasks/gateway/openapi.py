@@ -25,7 +25,7 @@ _EVENT = {
     "description": "One server-sent event.",
     "required": ["event", "data"],
     "properties": {
-        "event": {"enum": ["accepted", "output", "retract", "done", "error"]},
+        "event": {"enum": ["accepted", "output", "retract", "waiting", "done", "error"]},
         "id": {"type": "string", "description": "STAGE.INDEX or STAGE.INDEX.ATTEMPT, on `output` and `retract`."},
         "data": {"type": "string", "contentMediaType": "application/json"},
     },

@@ -369,6 +369,8 @@ class TaskRoutes:
         async with aclosing(router.stream(task_id, after)) as updates:
             async for update in updates:
                 events = list(map(encode_output, update.output))
+                if update.waiting_reason:
+                    events.append(encode_event("waiting", schema.encode({"reason": update.waiting_reason})))
                 if parse_reference(update.task.result):
                     large = update.task
                 elif update.HasField("task"):

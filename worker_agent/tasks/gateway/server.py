@@ -83,13 +83,14 @@ class Gateway:
             ) from None
         return bound
 
-    async def close(self) -> None:
-        """Let proxies move away, stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
-        if self._is_stopping:
-            return
+    async def leave(self) -> None:
+        """Fail the health check, and let proxies move away."""
         self._is_stopping = True
         if self._clock.monotonic() - self._probed_at_s < PROBED_WITHIN_S:
             await asyncio.sleep(LINGER_S)
+
+    async def close(self) -> None:
+        """Stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
         await self._listener.close()
         release.cancel()

@@ -12,6 +12,7 @@ import math
 from collections import deque
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -117,6 +118,8 @@ class Attempt(Claim):
         self._ended_ids: set[str] = set()
         """Tasks of other homes whose end it has been told of."""
         self._has_waited = self._must_yield = False
+        if entry.is_in_outage and entry.line:  # It may be the attempt that ends the outage.
+            entry.line.held_until_ms = self.owner.clock.wall_ms()
         entry.attempt = instance.claims[self.id] = self
         self.pool.claims[self] = self.owner.attempts[self] = None
 
@@ -173,6 +176,7 @@ class Attempt(Claim):
             sent.trace_context.update(task.trace_context)
         if self.number > 1 or task.signals or row.HasField("interruption"):
             sent.isolate, sent.restarts, sent.steps, sent.outputs = task.isolate, task.restarts, row.steps, task.outputs
+            sent.pauses = task.pauses
             sent.notice.CopyFrom(self._notice())
             if row.log_bytes <= INLINE_JOURNAL_BYTES:
                 journal = home.read_log(row, STEPS, 0) + home.read_log(row, OUTPUTS, 0)
@@ -257,7 +261,7 @@ class Attempt(Claim):
             self.owner.dispatcher.pool(entry.pool).ready.move_to_front(entry)
 
     def lose(self, why: str, *, backs_off: bool = False) -> None:
-        """Take the attempt away from its instance. Unless it was idle it counts, as the task may be the cause."""
+        """Take the attempt away from its instance."""
         error = f"instance {self.instance.id} {why}"
         self._abort(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=error), backs_off=backs_off)
 
@@ -272,14 +276,17 @@ class Attempt(Claim):
         self.detach()
         row.attempt_id, row.last_write, row.holder_address = 0, 0, ""
         now_ms = owner.clock.wall_ms()
-        lifecycle.end_attempt(row, result, now_ms, owner.settings, owner.dispatcher.rng, backs_off=backs_off)
+        rng, was_idle = owner.dispatcher.rng, bool(self.report.idle_since_unix_ms)
+        lifecycle.end_attempt(row, result, now_ms, owner.settings, rng, backs_off=backs_off, was_idle=was_idle)
         owner.remember(row)
         if task.state == lifecycle.WAITING:
             if any(self._has_ended(each) for each in task.wait.children):
                 lifecycle.wake(task, now_ms)
-            if result.steps_aside or result.wait.is_committed:
+            if result.steps_aside or result.wait.is_committed or task.pauses:
                 lines.leave(entry, task.outputs)
-            owner.notify(home, task.id)
+            held_up = islice(entry.line.tasks, lines.SEARCHED_MAX) if entry.line and task.outage_unix_ms else [entry]
+            for each in held_up:
+                owner.notify(home, each.id)
         owner.place(home, row)
         self.pool.after_end(self, result)
 
@@ -325,15 +332,13 @@ class Attempt(Claim):
 
     def _on_report(self, report: AttemptReport) -> None:
         task, last, now_ms = self.task, self.task.attempts[-1], self.owner.clock.wall_ms()
+        if bool(report.idle_since_unix_ms) != bool(self.report.idle_since_unix_ms):
+            self.owner.dispatcher.changed_pools.add(self.pool)
         self.report = AttemptReport.FromString(report.SerializeToString())  # The original would keep its frame alive.
         last.app_version = report.app_version[:VERSION_CHARS_MAX] or last.app_version
         if report.started_unix_ms and not task.started_unix_ms:
             self.pool.meter.on_started(self, now_ms)
             self._store_soon()
-        if last.is_idle != (is_idle := bool(report.idle_since_unix_ms)):  # Stored, as the owner may die with it.
-            last.is_idle = is_idle
-            self._store_soon()
-            self.owner.dispatcher.changed_pools.add(self.pool)
         if report.HasField("wait") and (line := self.entry.line):
             self._has_waited, line.held_until_ms = True, now_ms
             if len(line.tasks) > 1:
@@ -365,6 +370,10 @@ class Attempt(Claim):
             self._abort(_result_of(error))
             return
         self._applied, self._unsaved_bytes = write.number, self._unsaved_bytes + size_bytes
+        # Otherwise a few unrelated failures over months would end it.
+        if write.is_progress or (is_commit and not write.HasField("result")):
+            lifecycle.note_progress(self.task)
+            self.pool.on_progress(self.entry)
         if write.outputs:
             self._add_outputs(write, has_retraction)
         if write.is_lazy and not (is_commit or has_retraction or self._unsaved_bytes >= ROW_BYTES):
@@ -377,11 +386,8 @@ class Attempt(Claim):
             self._send(OwnerMessage(ack=write.number))
             self._end(write.result)
             return
-        if is_commit:  # Otherwise a few unrelated failures over months would end it.
-            self.task.failures = self.task.interruptions = 0
-            self.row.has_committed = True
-        if write.steps:
-            self.task.attempts[-1].is_idle = is_commit or bool(self.report.idle_since_unix_ms)
+        if is_commit:
+            self.task.interruptions, self.row.has_committed = 0, True
         self.save()
         if has_retraction:
             self.home.later(self._show_retractions, self.task.outputs)

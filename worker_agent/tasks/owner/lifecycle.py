@@ -1,7 +1,6 @@
 """The lifecycle of one task record. Pure. Every change of state is checked against `TRANSITIONS`.
 
-Only failures since the last commit point count towards `attempts_max`, and not a crash that hits a handler while it
-waits.
+Failures, losses, pauses and the length of an outage all count from the task's last finished step or commit point.
 """
 
 from __future__ import annotations
@@ -45,9 +44,12 @@ TRANSITIONS = {
 ATTEMPTS_KEPT = 10
 SIGNAL_IDS_KEPT = 16
 CANCEL_REASON = "a caller cancelled it"
-CRASH_LOOP_MS = 3_600_000
-"""ATTEMPTS_KEPT idle crashes in a row within this time are one failure: a program of the task may be the cause."""
-_CRASHES = {task_pb2.ATTEMPT_OUTCOME_LOST, task_pb2.ATTEMPT_OUTCOME_CRASHED}
+FREE_LOSSES = 3
+"""Further losses count as failures, because the task may be what kills its machines."""
+OUTAGE_S_MAX = 3_600.0
+OUTAGE_DELAY_S_MIN, OUTAGE_DELAY_S_MAX = 0.1, 30.0
+"""The longest delay is also the time over which the waiting tasks return when an outage has ended."""
+PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX = 1.0, 600.0
 
 
 def move(task: Task, state: task_pb2.TaskState.ValueType) -> None:
@@ -94,25 +96,47 @@ def note_usage(task: Task, usage: AttemptUsage) -> None:
     attempt.cost_usd, attempt.unpriced_calls = usage.cost_usd, usage.unpriced_calls
 
 
+def note_progress(task: Task) -> None:
+    """Give a task that has got further a new budget for everything that can go wrong."""
+    task.failures = task.losses = task.pauses = task.outage_unix_ms = 0
+
+
 def end_attempt(
-    row: TaskRow, result: AttemptResult, now_ms: int, settings: TaskSettings, rng: random.Random, *, backs_off: bool
+    row: TaskRow,
+    result: AttemptResult,
+    now_ms: int,
+    settings: TaskSettings,
+    rng: random.Random,
+    *,
+    backs_off: bool,
+    was_idle: bool,
 ) -> None:
-    """Record the end of the running attempt, and finish or requeue the task."""
+    """Record the end of the running attempt, and finish or requeue the task.
+
+    Args:
+        was_idle: The handler was only waiting, so a crash of its process is probably another task's doing.
+    """
     task, outcome = row.task, result.outcome
     attempt = task.attempts[-1]
     attempt.finished_unix_ms, attempt.outcome = now_ms, outcome
     row.ClearField("interruption")
     if outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
-        task.result, attempt.is_idle = result.result, False
+        task.result = result.result
+        task.pauses = task.outage_unix_ms = 0
         task.unused_steps.extend(result.unused_steps)
         has_next = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
         finish(row, FORWARDED if has_next else SUCCEEDED, now_ms)
         return
     attempt.error = result.error[:ERROR_CHARS_MAX]
-    attempt.is_rate_limited = result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL
     attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
     task.isolate |= result.isolate or outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
-    task.failures += (is_failure := _is_failure(task))
+    is_loss = outcome == task_pb2.ATTEMPT_OUTCOME_LOST or (was_idle and outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED)
+    is_final = result.is_final or outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED
+    task.losses += is_loss
+    is_failure = task.losses > FREE_LOSSES if is_loss else is_final or outcome in RETRIED_OUTCOMES
+    task.failures += is_failure
+    task.pauses = task.pauses + 1 if outcome == task_pb2.ATTEMPT_OUTCOME_PAUSED else 0
+    task.outage_unix_ms = (task.outage_unix_ms or now_ms) if outcome == task_pb2.ATTEMPT_OUTCOME_OUTAGE else 0
     if outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
         task.interruptions += 1
         task.restarts += not result.steps_aside
@@ -122,11 +146,17 @@ def end_attempt(
         finish(row, EXPIRED, now_ms, "the deadline passed while it was running")
     elif task.has_deadline and result.is_child_late:
         finish(row, EXPIRED, now_ms, f"a child could not finish before the deadline: {attempt.error}")
-    elif outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
+    elif is_final or task.failures >= task.attempts_max:
         finish(row, FAILED, now_ms, attempt.error)
+    elif task.outage_unix_ms:
+        _wait_out_outage(row, max(0, result.retry_after_s), now_ms, settings, rng)
+    elif task.pauses:
+        delay_s = backoff_s(task.pauses, PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX) * rng.uniform(0.8, 1)
+        _suspend(task, task_pb2.WakeCondition(until_unix_ms=now_ms + round(1000 * delay_s)), now_ms)
     elif result.retry_after_s > WAIT_S_MAX:
         finish(row, FAILED, now_ms, f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
     elif outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
+        task.losses = 0  # It has replayed its whole journal, and no machine has died of that.
         _suspend(task, result.wait, now_ms)
     else:
         delay_s = max(0, result.retry_after_s)
@@ -138,13 +168,18 @@ def end_attempt(
             task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
 
 
-def _is_failure(task: Task) -> bool:
-    last = task.attempts[-1]
-    is_loop = last.number % ATTEMPTS_KEPT == 0 and all(
-        each.is_idle and last.finished_unix_ms - each.started_unix_ms < CRASH_LOOP_MS for each in task.attempts
-    )
-    last.is_idle = last.is_idle and last.outcome in _CRASHES and not is_loop
-    return not last.is_idle and (last.outcome in RETRIED_OUTCOMES or last.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED)
+def _wait_out_outage(row: TaskRow, asked_s: float, now_ms: int, settings: TaskSettings, rng: random.Random) -> None:
+    """Try again when the outage has lasted up to twice as long. `asked_s` is the provider's delay, or 0."""
+    task, lasted_s = row.task, (now_ms - row.task.outage_unix_ms) / 1000
+    if lasted_s + asked_s > OUTAGE_S_MAX:
+        asked = f", and was asked to wait {asked_s:.0f} s more" if asked_s else ""
+        finish(row, FAILED, now_ms, f"it gave up after an outage of {lasted_s:.0f} s{asked}: {task.attempts[-1].error}")
+        return
+    spread_s = min(max(lasted_s, asked_s / 2, settings.backoff_s, OUTAGE_DELAY_S_MIN), OUTAGE_DELAY_S_MAX) / 2
+    move(task, WAITING)
+    task.due_unix_ms = now_ms + math.ceil(1000 * (max(asked_s, spread_s) + rng.uniform(0, spread_s)))
+    if not task.has_deadline:
+        task.expires_unix_ms = NEVER_MS
 
 
 def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
@@ -168,7 +203,8 @@ def wake(task: Task, now_ms: int) -> None:
 def replay(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     move(task, WAITING)
-    task.failures = task.finished_unix_ms = task.started_unix_ms = task.latency_origin_unix_ms = 0
+    note_progress(task)
+    task.finished_unix_ms = task.started_unix_ms = task.latency_origin_unix_ms = 0
     task.has_deadline = task.cancel_requested = task.has_output = False
     task.error = task.taker_id = ""
     task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)

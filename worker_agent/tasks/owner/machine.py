@@ -174,9 +174,9 @@ class Owner:
                     entry.pool = self._pool_of(task)
                     if not task.attempts:  # The previous owner's clock may have been ahead.
                         entry.due_ms = min(entry.due_ms, now_ms)
-                    elif task.attempts[-1].is_rate_limited or task.attempts[-1].is_over_quota:
-                        self.dispatcher.pool(entry.pool).throttled.update(entry, task)
                     queued.append((row.place, entry))
+                if task.attempts:
+                    self.dispatcher.pool(entry.pool).track(entry, task)
                 if row.line:
                     serial.append((row.place, row.line, task.state == lifecycle.TAKEN, entry))
             after = page[-1][0]
@@ -408,7 +408,11 @@ class Owner:
             self.move(entry, None)
             entry.pool = task.pool
         entry.due_ms, entry.expires_ms, entry.is_suspended = task.due_unix_ms, task.expires_unix_ms, is_suspended
-        if not row.place or (task.serial and not entry.line):
+        if task.attempts:
+            self.dispatcher.pool(entry.pool).track(entry, task)
+        if is_suspended and not entry.line:
+            row.place, row.line = 0, ""
+        elif not row.place or (task.serial and not entry.line):
             row.place = self.next_sequence()
             if task.serial:
                 row.line = lines.line_name(entry)
@@ -512,6 +516,8 @@ class Owner:
         for entry in self.entries.values():
             if (pool := pools.get(entry.name, entry.pool)) != entry.pool and not entry.attempt:
                 phase = Phase.READY if entry.phase is Phase.THROTTLED else entry.phase
+                if entry in self.dispatcher.pool(entry.pool).obstacles.paused:
+                    self.resume(entry)
                 self.move(entry, None)
                 entry.pool = pool
                 self.move(entry, phase)
@@ -533,7 +539,8 @@ class Owner:
         row = self.row_of(live)
         if live.line and not live.has_deadline:
             head = live.line.head
-            is_held = head.phase is Phase.SUSPENDED or (head.attempt and head.attempt.report.idle_since_unix_ms)
+            is_idle = head.attempt and head.attempt.report.idle_since_unix_ms
+            is_held = head.phase is Phase.SUSPENDED or head.is_in_outage or is_idle
             expires_ms = (now_ms if is_held else live.line.held_until_ms) + round(
                 1000 * model.CLASSES[live.priority].ttl_s
             )
@@ -553,6 +560,12 @@ class Owner:
         lifecycle.finish(row, lifecycle.EXPIRED, self.clock.wall_ms(), error)
         self.place(home, row)
         home.cut()
+
+    def resume(self, entry: Entry, version: str = "") -> None:
+        """Try a paused task again now, on an instance with this version of the app if there is one."""
+        if cast(LiveTask, entry).is_suspended:
+            entry.due_ms, entry.version = self.clock.wall_ms(), version
+            self._unarmed.append(cast(LiveTask, entry))
 
     def park(self, entry: Entry) -> None:
         """Take a ready task out of its queue while this owner is stalled."""
@@ -794,7 +807,8 @@ class Owner:
                 if item.expires_ms <= now_ms:
                     self.expire(item)
                 elif item.phase is Phase.SUSPENDED and item.due_ms <= now_ms:
-                    self.place(item.home, self.row_of(item))
+                    lifecycle.wake((row := self.row_of(item)).task, now_ms)
+                    self.place(item.home, row)
                 elif item.phase is Phase.DELAYED and item.due_ms <= now_ms:
                     self.release(item)
 
@@ -868,7 +882,7 @@ _TIMED = (Phase.DELAYED, Phase.SUSPENDED)
 
 def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
     """Return whether a task that is not due keeps its entry: it holds its line, or its history matters soon."""
-    if entry.line or (task.attempts and task.attempts[-1].is_rate_limited):  # The latter shows the provider's outage.
+    if entry.line or task.outage_unix_ms or task.pauses:  # Alerts need the latter two, and a deployment ends a pause.
         return True
     if entry.continues and task.attempts and not task.serial:  # In memory, it would rejoin its line before it is due.
         return task.expires_unix_ms - now_ms <= RESIDENT_MS

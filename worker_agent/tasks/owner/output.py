@@ -51,6 +51,8 @@ class Follower:
         """Values that were retracted before it could have seen them."""
         self._end: Task | CoordinatorError | None = None
         self._is_ending = False
+        self._obstacle = ""
+        """The last one that the reader was told of."""
 
     @property
     def has_ended(self) -> bool:
@@ -125,6 +127,8 @@ class Follower:
             else:
                 if task.id not in self._watched:
                     self._watch({task.id, self._source_id or task.id})
+                if self._after is not None and (obstacle := queries.obstacle(self._owner, task)) != self._obstacle:
+                    update.waiting_reason, self._obstacle = obstacle, obstacle or self._obstacle
                 return
 
     def _on_durable(self, place: tuple[str, int]) -> None:

@@ -28,6 +28,7 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from worker_agent.tasks.dispatcher.obstacles import cause_of
 from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.rows import INDEX, LINES, OUTPUTS, PAGE_ROWS, RELATIVES, STEPS, Home, log_prefix
@@ -84,6 +85,21 @@ def _explain(owner: Owner, row: TaskRow) -> Task:
     return task
 
 
+def obstacle(owner: Owner, task: Task) -> str:
+    """Describe the outage or the pause that holds a task up, or return "". The text changes only with the cause."""
+    entry = owner.entries.get(task.id)
+    if entry is None or entry.attempt:
+        return ""
+    if entry.line and (head := entry.line.head) is not entry and head.is_in_outage:
+        cause = cause_of(owner.row_of(head).task)
+        return f"task {head.id} of the same user must finish first, and waits for a provider{model.CAUSE}{cause}"
+    if task.outage_unix_ms and (entry.phase is not Phase.READY or owner.dispatcher.pool(entry.pool).usable_offers()):
+        return f"it waits for a provider, and is retried for up to an hour{model.CAUSE}{cause_of(task)}"
+    if task.pauses and entry.is_suspended:
+        return f"it is paused until the app's code can replay it{model.CAUSE}{cause_of(task)}"
+    return ""
+
+
 def waiting_reason(owner: Owner, task: Task) -> str:
     """Explain why an unfinished task is not making progress, or return "" if it is."""
     entry = owner.entries.get(task.id)
@@ -95,16 +111,15 @@ def waiting_reason(owner: Owner, task: Task) -> str:
         return (
             "" if attempt.instance.wake else f"instance {attempt.instance.id} is disconnected; its lease has not ended"
         )
+    if reason := obstacle(owner, task):
+        return reason
     if task.state == lifecycle.TAKEN:
         return f"task {task.taker_id} has taken it into its turn"
     if task.HasField("wait"):
         return _describe_wait(task.wait)
     if entry is None or entry.phase is Phase.DELAYED:
         due = f"the next attempt is due in {max(0, task.due_unix_ms - owner.clock.wall_ms()) / 1000:.1f} s"
-        if task.attempts and task.attempts[-1].is_rate_limited:
-            return f"throttled by a provider; {due}"
-        was_throttled = task.attempts and task.attempts[-1].error.startswith("Throttled:")
-        return f"throttled by a quota or a provider; {due}" if was_throttled else due
+        return f"throttled by a quota; {due}" if task.attempts and task.attempts[-1].is_over_quota else due
     if entry.phase is Phase.SERIAL and entry.line:
         return f"task {entry.line.head.id} of the same user must finish first"
     if entry.phase is Phase.STALLED:

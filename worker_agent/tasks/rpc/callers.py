@@ -38,7 +38,7 @@ from worker_agent.tasks.owner.rows import Home
 
 VERIFIED_TOGETHER = 50
 """Credentials per event loop iteration. Fifty new user tokens take about 10 ms."""
-_ABOUT_OTHERS = re.compile(r"; other tasks queued at .*|(?<=it awaits the result) of task .*")
+_ABOUT_OTHERS = re.compile(rf"(?s); other tasks queued at .*|(?<=it awaits the result) of task .*|{model.CAUSE}.*")
 
 
 class Caller(NamedTuple):
@@ -113,7 +113,7 @@ class Caller(NamedTuple):
         return home, row
 
     def redact(self, task: Task) -> Task:
-        """Remove what a task's wait reason tells about other users' tasks, and return the task."""
+        """Remove what a task's wait reason tells about other users' tasks and the app, and return the task."""
         if self.scope.user is not None and (task.waiting_reason or task.state == TASK_STATE_EXPIRED):
             del task.wait.children[:]
             task.waiting_reason, task.error = (

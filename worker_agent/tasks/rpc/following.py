@@ -153,6 +153,8 @@ class FollowStream:
                 del response.updates[-1]
                 continue
             update.number, size_bytes = each.number, size_bytes + update_bytes
+            if update.waiting_reason and each.caller.scope.user is not None:
+                update.waiting_reason = update.waiting_reason.partition(model.CAUSE)[0]
             if follower.has_ended:
                 self._end(each.number)
                 if update.HasField("task"):

@@ -29,6 +29,7 @@ from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal
 from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.dispatcher.queues import Entry
 from worker_agent.tasks.owner import queries, retention
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.jobs import connect
@@ -217,7 +218,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         async with aclosing(self._router.stream(request.id, request.after)) as updates:
             async for update in updates:
                 task = update.task if update.HasField("task") else None
-                yield task_pb2.StreamTaskResponse(output=update.output, task=task)
+                yield task_pb2.StreamTaskResponse(output=update.output, task=task, waiting_reason=update.waiting_reason)
 
     async def ListTasks(self, request: task_pb2.ListTasksRequest, context: Context) -> task_pb2.ListTasksResponse:
         caller = await self._caller(request, context, "ListTasks")
@@ -262,12 +263,24 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 except Refused as error:
                     refusals.append(error)
                 home.cut()
+            elif row.task.pauses and not request.drop:
+                resume(home.owner.entries.get(row.task.id))
+
+        def resume(entry: Entry | None) -> None:
+            if entry and request.pool in ("", entry.pool) and request.queue in ("", entry.queue):
+                self._driver.apply(entry.owner.resume, entry)
+                response.count += 1
 
         for task_id in request.ids:
             await self._with_task(caller, task_id, resolve, is_change=True)
         if request.all:
             queries.check_queue(request.queue)
             response.ranges.extend(ranges_of(owners := await self._owners.confirmed()))
+            if request.paused:
+                for pool in self._owners.node.dispatcher.pools.values():
+                    for entry in pool.obstacles.paused:
+                        resume(entry)
+                return response
             kind = "expired" if request.expired else "failed"
 
             def resolve_page(home: Home, after: str) -> str:

@@ -49,7 +49,7 @@ def confine_frame(
     """
     if len(frame.messages) > BATCH_TASKS_MAX:
         raise InvalidRequest(f"the frame has {len(frame.messages)} messages; send at most {BATCH_TASKS_MAX}")
-    numbers: list[float] = [frame.sent_s, *frame.pauses.values()]
+    numbers: list[float] = [frame.sent_s]
     for offer in frame.offers:
         require_pools(instance_id, [offer.pool], terms)
         if offer.pool not in catalog.pools:

@@ -15,8 +15,8 @@ from coordinator.features.monitoring.expression import check_expression, parse
 from coordinator.features.monitoring.provider import (
     PROVIDER_FAILING,
     PROVIDER_HANGING,
-    PROVIDER_RATE_LIMITED,
     PROVIDER_SLOW,
+    PROVIDER_UNAVAILABLE,
 )
 from coordinator.features.monitoring.registry import SCOPES, parse_scope
 
@@ -61,12 +61,13 @@ _CAUSES = (
         pages=True,
     ),
     _rule(
-        "provider_rate_limited",
-        PROVIDER_RATE_LIMITED,
+        "provider_unavailable",
+        PROVIDER_UNAVAILABLE,
         "pool",
         1,
-        "A provider's rate limit blocks the tasks. Check its limits and status page; more instances would not help.",
+        "Tasks wait for a provider, for up to an hour. Check its status and limits; more instances would not help.",
         pages=True,
+        inhibited_by=["provider_failing"],
     ),
     _rule(
         "provider_failing",
@@ -104,7 +105,15 @@ _BUDGET_SPENT = _rule(
     "A shared budget blocks tasks. Raise it, or wait for the next UTC day or month; see `clusterctl usage`.",
     pages=True,
 )
-CAUSES = (_BUDGET_SPENT.name, *_POOL_CAUSES)
+_TASKS_PAUSED = _rule(
+    "tasks_paused",
+    "tasks_paused > 0",
+    "pool",
+    1,
+    "Tasks are paused, because the code cannot replay them. Roll the deployment back, or use ctx.patched.",
+    pages=True,
+)
+CAUSES = (_BUDGET_SPENT.name, *_POOL_CAUSES, _TASKS_PAUSED.name)
 """Rules that say why work is stuck. The status shows them first, as soon as their condition holds."""
 _SYMPTOMS = (
     # Shorter than the minute over which errors are counted, so that one burst of failed tasks is enough.
@@ -141,7 +150,16 @@ _SYMPTOMS = (
         "pool",
         5,
         "Tasks wait for a quota, and none completes. See `clusterctl quota show`.",
-        inhibited_by=CAUSES,
+        inhibited_by=[_BUDGET_SPENT.name, *_POOL_CAUSES],
+    ),
+    # One user's key or one tool may be at fault, while the handler's other tasks succeed.
+    _rule(
+        "tasks_in_outage",
+        "tasks_throttled + throttled_slots > 0",
+        "pool",
+        5,
+        "Some tasks wait for a provider, for up to an hour. See `clusterctl tasks list --state waiting`.",
+        inhibited_by=["provider_unavailable", "provider_failing"],
     ),
 )
 SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
@@ -149,6 +167,7 @@ SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
 _BUILT_IN = (
     _BUDGET_SPENT,
     *_CAUSES,
+    _TASKS_PAUSED,
     *_SYMPTOMS,
     _rule(
         "budget_nearly_spent",

@@ -7,7 +7,7 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Range
 from coordinator.features.monitoring.expression import check_expression
-from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_RATE_LIMITED
+from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_UNAVAILABLE
 from coordinator.features.monitoring.registry import Scope
 
 
@@ -43,7 +43,7 @@ class BottleneckSettings:
     """How long a signature must match to become active, and must not match to clear."""
     cooldown_s: Annotated[float, Range(1, DAY_S)] = 300.0
     """Minimum time between two scale-outs or two restarts in a pool, and between two cache changes on a worker."""
-    provider_outage: tuple[str, ...] = (PROVIDER_RATE_LIMITED, PROVIDER_FAILING, PROVIDER_HANGING)
+    provider_outage: tuple[str, ...] = (PROVIDER_UNAVAILABLE, PROVIDER_FAILING, PROVIDER_HANGING)
     """Indicators per pool, of which one is enough. There is no action, because more instances would not help."""
     gpt_throttling: tuple[str, ...] = ("gpt_response_time > 5s", "gpt_tokens_per_min < 500", "queue_depth_gpt > 20")
     """Indicators per pool. The action is to scale out."""

@@ -6,7 +6,6 @@ import importlib
 import json
 import sys
 import threading
-import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
@@ -17,9 +16,8 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
-from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
+from coordinator.features.tasks.cli.conversation import ReplyPrinter, WaitNotices, read_line
 from coordinator.features.tasks.cli.options import arguments_option
-from coordinator.features.tasks.cli.tasks import NOTICE_AFTER_S
 from coordinator.features.tasks.client import TaskHandle, TasksClient
 from coordinator.features.tasks.history import Retraction
 
@@ -102,7 +100,7 @@ class _Turn:
         self._handle = handle
         self._printer = printer
         self._output = SimpleQueue[Any]()
-        self._notice_s = time.monotonic() + NOTICE_AFTER_S
+        self._notices = WaitNotices(printer.note)
 
     def run(self) -> str:
         """Show the reply and return its text, or "" if the turn is left waiting. Raises CoordinatorError."""
@@ -157,9 +155,8 @@ class _Turn:
             if sent.isdisjoint(wait.signals):
                 questions += [_Question(task.id, task.name, each, wait.until_unix_ms) for each in wait.signals]
             task_ids += [each for each in (task.taker_id, *wait.children) if each and each not in task_ids]
-            if task.waiting_reason and not (wait.signals or wait.children) and time.monotonic() > self._notice_s:
-                self._notice_s = float("inf")
-                self._printer.note(f"task {task.id} is waiting: {task.waiting_reason}")
+            if not (wait.signals or wait.children):
+                self._notices.observe(task)
         return questions
 
     def _answer(self, question: _Question) -> bool:

@@ -65,6 +65,7 @@ def task_text(task: records.Task, overview: Overview) -> str:
         ("parent", task.parent_id),
         ("taken by", task.taker_id),
         ("submitted", local_time(task.submitted_unix_ms)),
+        ("next attempt", local_time(task.due_unix_ms) if is_waiting and (task.pauses or task.outage_unix_ms) else ""),
         ("expires", _expiry(task) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
@@ -85,6 +86,8 @@ def task_text(task: records.Task, overview: Overview) -> str:
 
 
 def _state_text(task: records.Task) -> str:
+    if task.state == "waiting" and (task.pauses or task.outage_unix_ms):
+        return "waiting, paused" if task.pauses else "waiting for a provider"
     is_stopping = task.cancel_requested and not task.finished_unix_ms
     return task.state + (", cancellation requested" if is_stopping else "")
 
@@ -162,7 +165,7 @@ def tasks_table(response: records.ListTasksResponse) -> str:
             task.name,
             task.user or NOTHING,
             _class_name(task.priority),
-            task.state,
+            _state_text(task),
             age(task.submitted_unix_ms, now_ms),
         ]
         for task in response.tasks

@@ -62,22 +62,24 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @_all_option
 @click.option("--expired", is_flag=True, help="With --all, select the expired tasks instead of the dead letters.")
+@click.option("--paused", is_flag=True, help="With --all, select the paused tasks instead.")
 @pool_option
 @queue_option
 @pass_session
-def replay(session: Session, ids: tuple[str, ...], all: bool, expired: bool, pool: str, queue: str | None) -> int:
-    """Queue dead letters or expired tasks again.
+def replay(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: str | None, **kinds: bool) -> int:
+    """Queue dead letters, expired or paused tasks again.
 
     A replayed task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
-    A run of a schedule is refused while that schedule has an unfinished run.
+    A run of a schedule is refused while that schedule has an unfinished run. A paused task is only tried again now.
 
     \b
     Examples:
       clusterctl queues replay --all --pool gpt
       clusterctl queues replay --all --expired
+      clusterctl queues replay --all --paused
     """
     _check_selection(ids, all)
-    count = session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "", expired=expired)
+    count = session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "", **kinds)
     return _report(session, "replayed", ids, count)
 
 
@@ -109,7 +111,7 @@ def _report(session: Session, verb: str, ids: tuple[str, ...], count: int) -> in
     session.show({"count": count}, lambda: f"{verb} {count} task{'' if count == 1 else 's'}")
     if (skipped := len(set(ids)) - count) > 0:
         echo(
-            f"error: {skipped} of the ids matched no dead letter or expired task; see `clusterctl queues dead`",
+            f"error: {skipped} of the ids matched no task that can be {verb}; see `clusterctl queues dead`",
             err=True,
         )
         return EXIT_FAILED

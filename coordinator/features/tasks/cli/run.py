@@ -66,11 +66,13 @@ def run(session: Session, app: str, name: str, user: str, arguments: dict[str, A
         session.config_path, session.addresses, session.certificate_directory, session.identity_name
     )
     job = Job(locator, session.timeout_s, app, name, user, arguments, replayed_id)
+    config = locator.load_config()
+    environment = os.environ | {"PYTHONHASHSEED": str(config.tasks.hash_seed if config else 0)}
     # Whatever the process stores of a user, such as a workspace, is removed however it ends.
     with tempfile.TemporaryDirectory(prefix="run-") as scratch:
         (path := Path(scratch, "job.json")).write_text(json.dumps(asdict(job), default=str))
         command = [sys.executable, "-P", "-u", "-m", "worker_agent.sdk.foreground", str(path)]
-        with subprocess.Popen(command, env=os.environ | dict.fromkeys(TEMPORARY_VARIABLES, scratch)) as process:
+        with subprocess.Popen(command, env=environment | dict.fromkeys(TEMPORARY_VARIABLES, scratch)) as process:
             signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C belongs to the debugger.
             signal.signal(signal.SIGTERM, lambda *_: process.terminate())
     return process.returncode if process.returncode >= 0 else 128 - process.returncode

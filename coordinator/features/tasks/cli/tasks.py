@@ -14,7 +14,9 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, TaskError
+from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.cli import formatting
+from coordinator.features.tasks.cli.conversation import WaitNotices
 from coordinator.features.tasks.cli.options import (
     arguments_option,
     duration_option,
@@ -29,8 +31,8 @@ from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY, STATES, stat
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import parse_value
 
-NOTICE_AFTER_S = 3.0
-"""How long to wait before saying why a task has not finished."""
+POLL_S_MIN, POLL_S_MAX = 0.25, 2.0
+"""How often a caller that waits looks for the reason."""
 
 _wait_timeout_option = duration_option(
     "--wait-timeout",
@@ -58,8 +60,8 @@ def tasks() -> None:
     "deadline_s",
     help="Expire unless finished this long after submission. Refused if the queue is too long.",
 )
-@duration_option("--timeout", "timeout_s", help="The time limit of one attempt.")
-@click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The total number of runs.")
+@duration_option("--timeout", "timeout_s", help="How long it may run without finishing a step.")
+@click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The runs allowed without progress.")
 @click.option("--idempotency-key", default="", help="Submissions with the same name, user and key are one task.")
 @click.option(
     "--on-busy",
@@ -125,9 +127,8 @@ def _check_follow(session: Session, follow: bool) -> None:
 
 
 def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow: bool) -> int:
-    notice = threading.Timer(NOTICE_AFTER_S, _explain_wait, [handle])
-    notice.daemon = True
-    notice.start()
+    ended = threading.Event()
+    threading.Thread(target=_explain_waits, args=(session.client(TasksClient), handle.id, ended), daemon=True).start()
     try:
         if follow:
             with suppress(TaskError):  # Reported below.
@@ -141,7 +142,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
         echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)
         raise
     finally:
-        notice.cancel()
+        ended.set()
     text, exit_status = "", 0
     try:
         text = formatting.value_text(json.loads(task_result(to_proto(task))))
@@ -152,10 +153,13 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
     return exit_status
 
 
-def _explain_wait(handle: TaskHandle) -> None:
-    with suppress(CoordinatorError):
-        if reason := handle.get(load=False).waiting_reason:
-            echo(f"task {handle.id} is waiting: {reason}", err=True)
+def _explain_waits(client: TasksClient, task_id: str, ended: threading.Event) -> None:
+    notices, backoff = WaitNotices(lambda line: echo(line, err=True)), Backoff(POLL_S_MIN, POLL_S_MAX)
+    while not ended.wait(backoff.next_s()):
+        with suppress(CoordinatorError):
+            notices.observe(task := client.handle(task_id).get(load=False))
+            for child_id in task.wait.children[:1]:
+                notices.observe(client.handle(child_id).get(load=False))
 
 
 @tasks.command("list")

@@ -70,7 +70,7 @@ def test_a_pipeline_item_takes_its_signals_along(cluster: LocalCluster) -> None:
 def test_a_crash_during_a_wait_uses_no_attempt(cluster: LocalCluster) -> None:
     task = cluster.client().tasks.submit("wait_in_step")
     process_id = next(task.stream(WAIT_S))
-    wait_until(lambda: task.get().attempts[-1].is_idle, "the task waits")
+    wait_until(lambda: task.get().wait.signals, "the task waits")
     psutil.Process(process_id).kill()
     wait_until(lambda: task.get().attempts[0].outcome, "the attempt has ended")
     task.signal("open", 1)

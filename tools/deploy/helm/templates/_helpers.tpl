@@ -23,8 +23,8 @@ hostUsers: false
 {{- end }}
 # The pause container then reaps the orphaned children of tasks.
 shareProcessNamespace: true
-# Tasks and shutdown hooks each get the grace period. The rest covers preStop and the handoff.
-terminationGracePeriodSeconds: {{ ternary 30 (add 20 (mul 2 $values.stopGraceSeconds)) $isMaster }}
+# Steps, requests and shutdown hooks each get a grace period. The rest covers preStop and the handoff.
+terminationGracePeriodSeconds: {{ ternary 30 (add 20 $values.stepGraceSeconds (mul 2 $values.stopGraceSeconds)) $isMaster }}
 imagePullSecrets: {{ toJson $values.imagePullSecrets }}
 nodeSelector: {{ toJson $own.nodeSelector }}
 tolerations: {{ toJson $own.tolerations }}

@@ -49,8 +49,8 @@ class Scope:
 
     @property
     def stop_timeout_s(self) -> int:
-        """The time between SIGTERM and SIGKILL. Tasks and shutdown hooks each get one grace period."""
-        return math.ceil(2 * self.config.worker.stop_grace_s) + 5
+        """The time between SIGTERM and SIGKILL. Steps, requests and shutdown hooks each get a grace period."""
+        return math.ceil(self.config.worker.step_grace_s + 2 * self.config.worker.stop_grace_s) + 5
 
 
 class Provisioner(Protocol):

@@ -26,7 +26,6 @@ from coordinator.features.quotas.model import LEDGER_KEY
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.gateway import gateway_address
-from tests.support.owners import spread_users
 from tests.support.waiting import WAIT_S, wait_until
 
 
@@ -149,15 +148,6 @@ def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: 
         assert all(earlier[1] <= later[0] for earlier, later in pairwise(spans))
     finally:
         client.quotas.set(scope, reset=True)
-
-
-def test_a_provider_throttle_reaches_every_owner(client: ClusterClient) -> None:
-    """After one 429, no user's task in that pool starts."""
-    first = client.tasks.submit("rate_limited")
-    wait_until(lambda: any(each.error for each in first.get().attempts), "throttled")
-    client.tasks.submit("work").result(WAIT_S)
-    tasks = [client.tasks.submit("rate_limited", user=user).get() for user in spread_users(client, 4)]
-    assert {task.waiting_reason for task in tasks} == {"pool provider is throttled by a provider"}
 
 
 @pytest.mark.behaviour

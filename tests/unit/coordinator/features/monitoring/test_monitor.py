@@ -198,16 +198,6 @@ def test_work_that_more_instances_cannot_speed_up_is_not_demand(leader: Leader) 
     leader.check(WORK, demand=2, tasks_blocked=2, tasks_delayed=2)
 
 
-def test_the_backlog_of_a_pool_that_a_provider_throttles_is_not_demand(leader: Leader) -> None:
-    driver = MeteredDriver(leader)
-    driver.attach()
-    driver.instances["w1"].holder.pause(POOL, 5)
-    driver.settle()
-    driver.submit()
-    driver.submit()
-    leader.check(WORK, demand=0, tasks_delayed=2)
-
-
 def test_many_users_are_estimated_from_a_bounded_sketch() -> None:
     first, second = ActiveUsers(), ActiveUsers()
     first.add(map(str, range(30_000)), 0)

@@ -8,7 +8,6 @@ import pytest
 from immutables import Map
 
 from coordinator.api.v1.alert_types_pb2 import Alert
-from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.common.model import WallMs
 from coordinator.features.monitoring import capacity
@@ -20,7 +19,7 @@ from coordinator.features.monitoring.masters import MasterReports
 from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
 
-REFUSED = "Throttled: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
+REFUSED = "ModelOutage: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
 
 
 class Pool(MeteredDriver):
@@ -31,9 +30,8 @@ class Pool(MeteredDriver):
         for _ in range(seconds):
             self.wait(1)
 
-    def refuse(self, delay_s: float, tokens: int = 0) -> None:
-        usage = {"usage": {"tokens": tokens}}
-        self.finish("RELEASED", throttle=THROTTLE_SCOPE_POOL, retry_after_s=delay_s, error=REFUSED, write=usage)
+    def refuse(self, delay_s: float, has_progress: bool = False) -> None:
+        self.finish("OUTAGE", retry_after_s=delay_s, error=REFUSED, write={"is_progress": has_progress})
 
     def problems(self) -> list[str]:
         self.leader.report("w1")
@@ -70,21 +68,54 @@ def test_the_pool_reports_the_sla_of_its_tasks(pool: Pool) -> None:
 def test_a_retry_is_not_demand_and_a_long_one_is_no_outage(pool: Pool) -> None:
     pool.submit()
     pool.refuse(1)
-    pool.pass_time(1)
+    pool.pass_time(2)
     pool.leader.check(WORK, busy_slots=1, throttled_slots=1, demand=0)
     for _ in range(60):
         pool.pass_time(1)
         assert not pool.problems()
-    pool.leader.check(WORK, throttled_slots=0, tasks_throttled=0, demand=1)
+    pool.leader.check(WORK, throttled_time=0, tasks_throttled=0)
+    pool.assigned[0].write(is_progress=True)
+    pool.leader.check(WORK, throttled_slots=0, demand=1)
 
 
-@pytest.mark.parametrize(("tokens", "problems"), [(0, 1), (50, 0)])
-def test_repeated_refusals_are_an_outage_unless_calls_get_through(pool: Pool, tokens: int, problems: int) -> None:
+@pytest.mark.parametrize(("has_progress", "problems"), [(False, 1), (True, 0)])
+def test_repeated_refusals_are_an_outage_unless_calls_get_through(
+    pool: Pool, has_progress: bool, problems: int
+) -> None:
     pool.submit()
-    for _ in range(10):
-        pool.refuse(3, tokens)
-        pool.pass_time(3)
+    for _ in range(40):
+        if pool.assigned:
+            pool.refuse(3, has_progress)
+        pool.pass_time(1)
     assert len(pool.problems()) == problems
+
+
+def test_one_bad_key_pages_nobody_while_the_handler_succeeds_for_others(pool: Pool) -> None:
+    """It is only a warning."""
+    pool.submit(user="ann")
+    pool.refuse(3_000)
+    for _ in range(10):
+        pool.pass_time(5)
+        assert pool.submit(user="bob") == pool.finish()
+    assert not pool.problems()
+    (seen,) = observe(pool.leader.monitor, pool.leader.state, BUILT_IN["tasks_in_outage"]).values()
+    assert seen.cause == "the model endpoint at llm.example returned HTTP 429"
+
+
+def test_only_a_repeated_pause_is_a_problem(pool: Pool) -> None:
+    """It names the difference, also for the next dispatcher, and ends with the task's next step."""
+    pool.submit()
+    pool.finish("PAUSED", error="step 'send' was not repeated")
+    assert not pool.problems()
+    pool.pass_time(1)
+    pool.finish("PAUSED", error="step 'send' was not repeated")
+    for _ in range(2):
+        (problem,) = pool.problems()
+        assert "task work: step 'send' was not repeated" in problem
+        pool.failover()
+    pool.pass_time(2)
+    pool.assigned[0].write(is_progress=True)
+    assert not pool.problems()
 
 
 def test_a_backlog_that_moves_is_late_but_not_stalled(pool: Pool) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_POOL
+from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.tasks.owner.machine import Owner
 
@@ -76,7 +76,7 @@ def test_a_throttle_counts_and_a_requested_retry_delay_does_not(fleet: Pool, out
     fleet.start()
     fleet.wait(1)
     fleet.emit()
-    fleet.finish(outcome, retry_after_s=8, throttle=THROTTLE_SCOPE_POOL if outcome == "RELEASED" else None)
+    fleet.finish(outcome, retry_after_s=8, throttle=THROTTLE_SCOPE_USER if outcome == "RELEASED" else None)
     fleet.wait(8)
     fleet.start()
     fleet.emit()

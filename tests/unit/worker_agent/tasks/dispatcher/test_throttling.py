@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from coordinator.common.model.errors import InvalidRequest
-from tests.support.drivers.owner import POOL, Fleet
+from tests.support.drivers.owner import Fleet
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
 from worker_agent import App, BlockingContext, Throttled
 from worker_agent.sdk.testing import AppTester
@@ -58,35 +58,15 @@ def test_parked_tasks_can_end_and_survive_a_failover(fleet: Fleet) -> None:
     assert fleet.finish() == kept
 
 
-@pytest.mark.parametrize("scope", ["USER", "POOL"])
 @pytest.mark.parametrize("deadline_s", [0, 595])
-def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(fleet: Fleet, scope: str, deadline_s: float) -> None:
+def test_a_throttle_postpones_the_time_to_live_but_not_a_deadline(fleet: Fleet, deadline_s: float) -> None:
     """A task is throttled for twice its time to live."""
     fleet.attach()
     task = fleet.submit("work", "P1", user="ann", deadline_s=deadline_s)
     for _ in range(60):
-        throttle(fleet, scope, 10)
+        throttle(fleet, delay_s=10)
         fleet.wait(10)
     assert (fleet.task(task).state == EXPIRED) == bool(deadline_s)
-
-
-@pytest.mark.parametrize("is_local", [True, False])
-def test_a_provider_throttle_pauses_the_pool_then_ramps_up(fleet: Fleet, is_local: bool) -> None:
-    """The backlog is not demand until the provider has stopped throttling."""
-    fleet.attach(slots=10)
-    if is_local:
-        fleet.submit()
-        throttle(fleet, "POOL")
-    else:
-        fleet.instances["w1"].holder.pause(POOL, 2)
-        fleet.settle()
-    tasks = [fleet.submit(user=f"user{n}") for n in range(20)]
-    assert "throttled by a provider" in fleet.reason(tasks[0])
-    for running, delay_s in ((0, 2), (1, 0.25), (3, 0.25), (7, 0.25)):
-        assert (len(fleet.assigned), ready(fleet)) == (running, 0)
-        fleet.wait(delay_s)
-    fleet.wait(5)
-    assert (len(fleet.assigned), ready(fleet)) == (10, 10 + is_local)
 
 
 def test_a_task_that_finds_an_instance_full_keeps_its_place(fleet: Fleet) -> None:

@@ -63,7 +63,7 @@ def test_a_refused_connection_redelivers_without_backoff(fleet: Fleet, task: str
         fleet.failover()
     fleet.refusing.add("w1")
     fleet.wait(0.5)
-    assert (fleet.task(task).failures, fleet.holder(task)) == (1, "w2")
+    assert (fleet.task(task).failures, fleet.holder(task)) == (0, "w2")
     assert "refused a connection" in fleet.task(task).attempts[0].error
 
 

@@ -145,36 +145,6 @@ def test_a_commit_point_renews_the_attempts(fleet: Fleet) -> None:
     assert fleet.states(task) == "running"
 
 
-def crash(fleet: Fleet, after_s: float = 1) -> None:
-    """Kill the instance together with the owner, once lazy changes have been stored."""
-    fleet.wait(1)
-    fleet.kill()
-    fleet.clock.advance(after_s - 1)
-    fleet.failover()
-    fleet.attach()
-
-
-@pytest.mark.parametrize(
-    ("interval_s", "crashes", "state"), [(DAY_S, 40, "running"), (1, 9, "running"), (1, 10, "failed")]
-)
-def test_crashes_of_a_waiter_count_only_in_a_loop(fleet: Fleet, interval_s: int, crashes: int, state: str) -> None:
-    """In a loop, the task may be the cause."""
-    task = fleet.submit(attempts_max=1)
-    for _ in range(crashes):
-        fleet.assigned[0].idle()
-        crash(fleet, interval_s)
-    assert fleet.states(task) == state
-
-
-def test_a_crash_after_a_wait_counts(fleet: Fleet) -> None:
-    """The handler was running again."""
-    task = fleet.submit(attempts_max=1)
-    fleet.assigned[0].idle()
-    fleet.assigned[0].report()
-    crash(fleet)
-    assert fleet.states(task) == "failed"
-
-
 def test_waiting_tasks_are_not_demand(fleet: Fleet) -> None:
     """One is suspended, and the other waits in memory."""
     fleet.submit(), fleet.submit()

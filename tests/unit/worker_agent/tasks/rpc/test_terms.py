@@ -33,7 +33,7 @@ def test_it_cannot_attract_more_tasks() -> None:
     "fields",
     [
         {"offers": [{"pool": "other"}]},
-        {"pauses": {POOL: math.inf}},
+        {"sent_s": math.inf},
         {"messages": [{"report": {"wait": {"until_unix_ms": 1 << 62}}}]},
         {"messages": [{"write": {"result": {"retry_after_s": math.nan}}}]},
         {"messages": [{"write": {"result": {"wait": {"signals": ["x" * (1 << 20)]}}}}]},

@@ -1,0 +1,259 @@
+"""What uses up an attempt, and how a task waits out an outage or a pause, in virtual time."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
+from coordinator.common.model.scope import Scope
+from tests.support.drivers.owner import DAY_S, POOL, Fleet
+from worker_agent.tasks.owner.output import Follower
+from worker_agent.tasks.rpc.callers import Caller
+
+FAULT = "the model endpoint at llm.example returned HTTP 503"
+ERROR = f"ModelOutage: {FAULT}: cannot answer a secret prompt"
+DIFFERENCE = "step 'send' was not repeated"
+
+
+def run_outage(fleet: Fleet, duration_s: int) -> int:
+    """Fail every attempt for a time, and return how many there were."""
+    count = 0
+    for _ in range(duration_s):
+        while fleet.assigned:
+            fleet.finish("OUTAGE", error=ERROR)
+            count += 1
+        fleet.wait(1)
+    return count
+
+
+def until_assigned(fleet: Fleet) -> int:
+    """Return the seconds that pass until an attempt runs."""
+    for waited_s in range(4_000):
+        if fleet.assigned:
+            return waited_s
+        fleet.wait(1)
+    raise AssertionError("no attempt starts")
+
+
+def lose(fleet: Fleet) -> None:
+    fleet.kill()
+    fleet.attach()
+
+
+# Attempts
+
+
+def test_attempts_count_from_the_last_finished_step(fleet: Fleet) -> None:
+    """A task that keeps getting further never runs out of them, even if the step shares the last write."""
+    fleet.attach()
+    task = fleet.submit(attempts_max=2)
+    for _ in range(5):
+        fleet.finish("FAILED", write={"is_progress": True})
+        until_assigned(fleet)
+    fleet.finish("FAILED")
+    assert fleet.states(task) == "failed"
+
+
+def test_a_final_result_is_not_retried(fleet: Fleet) -> None:
+    """A step that has outlasted the timeout must not start again."""
+    fleet.attach()
+    task = fleet.submit()
+    fleet.finish("TIMED_OUT", is_final=True, error="too slow")
+    assert (fleet.states(task), fleet.task(task).error) == ("failed", "too slow")
+
+
+def test_only_repeated_losses_without_progress_use_an_attempt(fleet: Fleet) -> None:
+    """By then the task may be the cause."""
+    fleet.attach()
+    task = fleet.submit(attempts_max=1)
+    for _ in range(2):
+        fleet.assigned[0].write(is_progress=True)
+        for _ in range(3):
+            lose(fleet)
+    assert fleet.states(task) == "running"
+    lose(fleet)
+    assert fleet.states(task) == "failed"
+
+
+@pytest.mark.parametrize(("is_idle", "crashes"), [(True, 4), (False, 1)])
+def test_a_crash_of_a_waiter_is_a_loss(fleet: Fleet, is_idle: bool, crashes: int) -> None:
+    """Another task of its process is the likelier cause."""
+    fleet.attach()
+    task = fleet.submit(attempts_max=1)
+    for _ in range(crashes):
+        if is_idle:
+            fleet.assigned[0].idle()
+        fleet.finish("CRASHED")
+    assert fleet.states(task) == "failed"
+
+
+# Outages
+
+
+def test_every_turn_completes_in_order_soon_after_a_long_outage(fleet: Fleet) -> None:
+    """It outlasts their time to live and their owner. They return over half a minute, and use no attempt."""
+    fleet.attach(slots=20)
+    users = [f"user{number}" for number in range(40)]
+    turns = [[fleet.submit("chat", "P1", user=user, attempts_max=1) for user in users] for _ in range(2)]
+    tries = run_outage(fleet, 290)
+    fleet.failover()
+    assert tries + run_outage(fleet, 160) < 30 * len(users)
+    assert [fleet.metrics()[name] for name in ("queue_depth", "tasks_throttled")] == [
+        0,
+        len(users) - len(fleet.assigned),
+    ]
+    finished_s = {}
+    for second in range(31):
+        while fleet.assigned:
+            finished_s[fleet.finish()] = second
+        fleet.wait(1)
+    order = list(finished_s)
+    assert all(order.index(first) < order.index(second) for first, second in zip(*turns, strict=True))
+    assert max(Counter(finished_s[each] for each in turns[0]).values()) <= len(users) // 5
+    assert not fleet.stats().instances[0].excluded_reason
+
+
+def test_an_outage_of_over_an_hour_fails_with_its_cause(fleet: Fleet) -> None:
+    """The hour counts from the last finished step, and a replay gets another."""
+    fleet.attach()
+    task = fleet.submit()
+    run_outage(fleet, 3_000)
+    until_assigned(fleet)
+    fleet.assigned[0].write(is_progress=True)
+    run_outage(fleet, 3_590)
+    assert fleet.states(task) != "failed"
+    run_outage(fleet, 45)
+    assert (fleet.states(task), ERROR in fleet.task(task).error) == ("failed", True)
+
+
+def test_a_providers_delay_is_honoured_if_it_fits_into_the_hour(fleet: Fleet) -> None:
+    """There is no point in waiting for a longer one."""
+    fleet.attach()
+    task = fleet.submit()
+    fleet.finish("OUTAGE", error=ERROR, retry_after_s=100)
+    assert 100 <= until_assigned(fleet) <= 116
+    fleet.finish("OUTAGE", error=ERROR, retry_after_s=DAY_S)
+    assert (fleet.states(task), "86400 s" in fleet.task(task).error) == ("failed", True)
+
+
+def test_a_deadline_ends_an_outage(fleet: Fleet) -> None:
+    """The error has the cause."""
+    fleet.attach()
+    task = fleet.submit(deadline_s=20)
+    run_outage(fleet, 21)
+    assert (fleet.states(task), FAULT in fleet.task(task).error) == ("expired", True)
+
+
+def test_retries_leave_half_of_the_slots_to_others_and_are_no_demand(fleet: Fleet) -> None:
+    """One that gets further makes room for the next. A pool without instances needs one, though."""
+    fleet.attach(slots=4)
+    for number in range(10):
+        fleet.submit(user=f"user{number}")
+    run_outage(fleet, 1)
+    assert (len(fleet.assigned), fleet.metrics()["queue_depth"], fleet.metrics()["throttled_slots"]) == (2, 0, 2)
+    assert fleet.submit(user="user0") == fleet.assigned[-1].finish()
+    fleet.assigned[0].write(is_progress=True)
+    assert len(fleet.assigned) == 3
+    fleet.kill()
+    assert fleet.metrics()["queue_depth"] == 7
+
+
+def test_callers_are_told_of_an_outage_once(fleet: Fleet) -> None:
+    """So are those in line behind it. A provider's message is left out, and a user's token gets no cause."""
+    fleet.attach()
+    tasks = [fleet.submit("chat", user="ann") for _ in range(2)]
+    woken: list[Follower] = []
+    for task in tasks:
+        Follower(*fleet.worker.owner.find(task), TaskOutput(), woken.append).pull(TaskUpdate())
+    told = []
+    for _ in range(3):
+        until_assigned(fleet)
+        fleet.finish("OUTAGE", error=ERROR)
+        while woken:
+            woken.pop(0).pull(update := TaskUpdate())
+            told += filter(None, [update.waiting_reason])
+    assert told == [fleet.reason(task) for task in tasks]
+    assert all("waits for a provider" in each and each.endswith(FAULT) for each in told)
+    redacted = Caller("token", "ann", Scope(user="ann")).redact(fleet.task(tasks[0])).waiting_reason
+    assert redacted == "it waits for a provider, and is retried for up to an hour"
+
+
+# Pauses
+
+
+def test_a_paused_task_lets_the_next_one_run_and_waits_without_limit(fleet: Fleet) -> None:
+    """It is tried again with backoff, and told how often it was paused."""
+    fleet.attach(app_version="bad")
+    paused, second = (fleet.submit("chat", "P1", user="ann", attempts_max=1) for _ in range(2))
+    fleet.finish("PAUSED", error=DIFFERENCE)
+    assert ("paused" in fleet.reason(paused), DIFFERENCE in fleet.reason(paused)) == (True, True)
+    assert fleet.finish() == second
+    delays_s = []
+    for pauses in range(1, 14):
+        delays_s.append(until_assigned(fleet))
+        assert fleet.assigned[0].assignment.pauses == pauses
+        fleet.finish("PAUSED", error=DIFFERENCE)
+        fleet.failover()
+        assert fleet.submit("chat", user="ann") == fleet.finish()
+    assert (delays_s[0], 480 <= delays_s[-1] <= 600) == (1, True)
+    fleet.kill()
+    fleet.wait(DAY_S)
+    fleet.attach(app_version="bad")
+    assert fleet.finish() == paused
+
+
+@pytest.mark.parametrize("failover", ["never", "before", "after"])
+def test_a_rollback_resumes_a_paused_task_at_once_on_the_restored_instance(fleet: Fleet, failover: str) -> None:
+    """The instances with the bad version are still there, and have the only free slots at first."""
+    for name in ("w1", "w2"):
+        fleet.attach(name, app_version="bad")
+    task = fleet.submit("chat", user="ann")
+    fleet.finish("PAUSED")
+    if failover == "before":
+        fleet.failover()
+    fleet.attach("w3", slots=0, app_version="good")
+    assert not fleet.assigned
+    if failover == "after":
+        fleet.worker.is_stalled = True
+    fleet.attach("w3", app_version="good")
+    if failover == "after":
+        fleet.failover()
+    assert [(each.task_id, fleet.holder(task)) for each in fleet.assigned] == [(task, "w3")]
+
+
+def test_a_paused_task_tries_each_version_once(fleet: Fleet) -> None:
+    """It then backs off, and does not bounce between them."""
+    for name in ("w1", "w2", "w3"):
+        fleet.attach(name, app_version=name)
+    task = fleet.submit()
+    for _ in range(3):
+        fleet.finish("PAUSED")
+    assert not fleet.assigned
+    assert sorted(each.app_version for each in fleet.task(task).attempts) == ["w1", "w2", "w3"]
+
+
+def test_a_task_that_waits_for_one_version_holds_no_other_up(fleet: Fleet) -> None:
+    """If that version goes away, any instance may try it."""
+    fleet.attach("w1", app_version="good")
+    fleet.submit(user="bob")
+    fleet.attach("w2", app_version="bad")
+    task = fleet.submit(user="ann")
+    fleet.assigned[1].finish("PAUSED")
+    assert fleet.submit(user="ann") == fleet.assigned[1].finish()
+    fleet.attach("w1", app_version="good", is_draining=True)
+    assert fleet.assigned[1].task_id == task
+
+
+def test_a_paused_task_follows_its_handler_to_another_pool_at_once(fleet: Fleet) -> None:
+    """That is a deployment too."""
+    fleet.attach()
+    fleet.attach("w2", pool="other")
+    task = fleet.submit()
+    fleet.finish("PAUSED")
+    assert fleet.task(task).pool == POOL
+    fleet.catalog = type(fleet.catalog).FromString(fleet.catalog.SerializeToString())
+    fleet.catalog.tasks["work"].pool = "other"
+    fleet.deploy()
+    assert fleet.holder(task) == "w2"

@@ -1,0 +1,97 @@
+"""Know which of a pool's tasks wait for a provider, for a quota or for other code, and why. Pure.
+
+Each task backs off by itself, so one user's bad key or one tool's outage delays no other task.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coordinator.api.v1.task_pb2 import Task, TaskAttempt
+from worker_agent.sdk.llm.errors import describe_fault
+from worker_agent.tasks.dispatcher.queues import Entry
+
+CAUSE_CHARS_MAX = 400
+RETRY_MS = 15_000
+"""A provider that has failed no task for this long after the last one was due is taken to have recovered."""
+
+
+@dataclass(slots=True)
+class HandlerOutage:
+    """The tasks of one handler that wait for a provider."""
+
+    since_ms: int
+    """Since when none of them has got further, and no task of the handler has succeeded."""
+    until_ms: int = 0
+    cause: str = ""
+    entries: set[Entry] = field(default_factory=set)
+
+    def stalled_ms(self, now_ms: int) -> int:
+        """Return for how long it has kept the whole handler from working."""
+        return max(0, now_ms - self.since_ms) if now_ms < self.until_ms else 0
+
+
+class Pause(NamedTuple):
+    """The latest pause of a task."""
+
+    version: str
+    cause: str
+    is_repeated: bool
+
+
+def ended_attempts(task: Task) -> list[TaskAttempt]:
+    """Return a task's attempts without the running one, or one empty attempt."""
+    return [each for each in task.attempts if each.finished_unix_ms] or [TaskAttempt()]
+
+
+def cause_of(task: Task) -> str:
+    """Return why a task is in an outage or paused, without a provider's message, which may quote a prompt."""
+    error = ended_attempts(task)[-1].error
+    return describe_fault(error) or " ".join(error.split())[:CAUSE_CHARS_MAX]
+
+
+class Obstacles:
+    """A task stays here while it tries again, until it gets further."""
+
+    def __init__(self) -> None:
+        self.outages: dict[str, HandlerOutage] = {}
+        """By handler."""
+        self.retrying: set[Entry] = set()
+        """The tasks in an outage that are running."""
+        self.paused: dict[Entry, Pause] = {}
+        self.over_quota: set[Entry] = set()
+
+    def update(self, entry: Entry, task: Task) -> None:
+        """Follow a task that has run before, and is being queued or loaded."""
+        last = ended_attempts(task)[-1]
+        if not task.outage_unix_ms:
+            self.remove(entry)
+        else:
+            self.paused.pop(entry, None)
+            self.over_quota.discard(entry)
+            outage = self.outages.setdefault(entry.name, HandlerOutage(task.outage_unix_ms))
+            if entry not in outage.entries:  # An outage must not look new after a failover.
+                outage.since_ms = min(outage.since_ms, task.outage_unix_ms)
+            outage.until_ms, outage.cause = max(outage.until_ms, task.due_unix_ms + RETRY_MS), cause_of(task)
+            outage.entries.add(entry)
+        entry.is_in_outage = bool(task.outage_unix_ms)
+        if task.pauses:
+            self.paused[entry] = Pause(last.app_version, cause_of(task), task.pauses > 1)
+        elif last.is_over_quota:
+            self.over_quota.add(entry)
+
+    def remove(self, entry: Entry) -> None:
+        """Forget a task that has got further, or has left memory."""
+        self.paused.pop(entry, None)
+        self.over_quota.discard(entry)
+        self.retrying.discard(entry)
+        if outage := self.outages.get(entry.name):
+            outage.entries.discard(entry)
+            if not outage.entries:
+                del self.outages[entry.name]
+
+    def note_recovery(self, name: str, now_ms: int) -> None:
+        """Take note that a task of a handler has got past the provider."""
+        if outage := self.outages.get(name):
+            outage.since_ms = now_ms
