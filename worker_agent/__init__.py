@@ -19,6 +19,8 @@ __all__ = [
     "RetryAfter",
     "RunResult",
     "SandboxEnded",
+    "Selected",
+    "Step",
     "StepTimeout",
     "Throttled",
     "UrlRefused",
@@ -30,7 +32,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from worker_agent.sdk.app import App
-    from worker_agent.sdk.context import BlockingContext, Context, current_context
+    from worker_agent.sdk.context import BlockingContext, Context, Selected, current_context
     from worker_agent.sdk.errors import (
         Outage,
         OutcomeUnknown,
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
         WorkspaceTooLarge,
     )
     from worker_agent.sdk.replay.inbox import PendingMessage
+    from worker_agent.sdk.steps import Step
     from worker_agent.sdk.workspace.api import BlockingWorkspace, RunResult, SandboxEnded, Workspace
 else:
 

@@ -65,13 +65,15 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
         if entry.child_id:
             return replace(row, kind="child", name=name.removeprefix(ENTRY_PREFIX), link=entry.child_id)
         if entry.kind == "wait":
-            return replace(row, kind="wait", end_ms=0, path=shorten(entry.key))
+            return replace(row, kind="wait", end_ms=0, path=shorten(json.loads(entry.key)[0]))
         if entry.kind == "wake":
-            path, outcome = json.loads(entry.key)
+            path, *_, outcome = json.loads(entry.key)
             expired = "" if name == "ctx.sleep" else "timed out"
-            note = "cancelled" if outcome == "cancelled" else "signalled" if outcome else expired
-            row = replace(row, kind="wait", note=note, path=shorten(str(path)))
+            note = ("a task ended", "signalled")[len(outcome) - 1] if outcome else expired
+            row = replace(row, kind="wait", note=note, path=shorten(path.removesuffix("e")))
             texts = [("signal", entry.value)] * (note == "signalled")
+        elif entry.kind == "failure" and (path := json.loads(entry.key)[0]).endswith("e"):
+            row, texts = replace(row, kind="wait", note="cancelled", path=shorten(path.removesuffix("e"))), []
         elif entry.kind == "failure":
             row, texts = replace(row, state="failed"), [("error", Step.from_entry(0, entry).error)]
         elif name == "ctx.result":

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Literal, NoReturn
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.payloads import ResultType, encode
+from worker_agent.sdk.replay.calls import acts_for_handler
 from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.journal import Role
+from worker_agent.sdk.steps import Step, run_step
 
 Appends = Mapping[str, Sequence[Any]]
 """Entries for logs of the user's state, by key. Each has up to 1 MiB as JSON, and all together 6 MiB."""
+_ROLES: dict[str, Role] = {"tool": "effect", "model": "model", "bookkeeping": "bookkeeping"}
 
 
 class Adapter:
@@ -38,11 +43,11 @@ class Adapter:
     @property
     def is_behind(self) -> bool:
         """Whether the handler is repeating code that precedes its last commit point."""
-        return self._replay.reads.is_behind
+        return self._replay.is_behind
 
     async def step(
         self,
-        name: str,
+        name: str | Step,
         place: object,
         body: Callable[[], Awaitable[Any]],
         *,
@@ -62,8 +67,11 @@ class Adapter:
                 changes to the same key, such as a deletion.
         """
         ctx, logs = self.ctx, appends and (lambda result: _encode(appends(result)))
-        async with ctx._inbox.uninterrupted() if role == "tool" else nullcontext(), ctx._inbox.step():
-            identity = Identity(name, digest([name, place]), is_checked=True)
+        if isinstance(name, Step):
+            name, body = name.name, partial(run_step, self._replay, name, body)
+        identity = Identity(name, digest([name, place]), role=_ROLES[role])
+        is_tool = role == "tool"
+        async with ctx._inbox.uninterrupted() if is_tool else nullcontext(), ctx._inbox.step(is_tool or bool(appends)):
             return await self._replay.step(identity, body, ResultType(), may_change_files=True, appends=logs)
 
     async def note(self, topic: str, number: int, name: str, text: str, appends: Appends | None = None) -> None:
@@ -110,11 +118,16 @@ class Adapter:
             name: Shown in errors.
             role: See `step`.
         """
-        return nullcontext()
+        return self._replay.working(name, _ROLES[role])
 
-    def acting_for_handler(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def acting_for_handler(self) -> Iterator[None]:
         """Let the block wait, and commit, as the handler's own asyncio task would."""
-        return nullcontext()
+        token = acts_for_handler.set(True)
+        try:
+            yield
+        finally:
+            acts_for_handler.reset(token)
 
     def retract_output(self) -> None:
         """Retract what the running step has emitted so far."""
@@ -134,8 +147,7 @@ class Adapter:
         Args:
             error: The error. `NonDeterministic` pauses the task.
         """
-        self._replay.abort(error)
-        raise error
+        self._replay.fail(error)
 
 
 def _encode(appends: Appends) -> dict[str, list[str]]:

@@ -10,7 +10,6 @@ from contextlib import aclosing
 from functools import partial
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, BlobInfo, Reference, name_key, parse_reference
 from worker_agent.sdk.blocking import BlockingView, blocking
@@ -43,13 +42,12 @@ class Blobs:
         """
         key = self._writable_key(name)
         self._puts[name] += 1
-        question, reads = f" {SYSTEM_PREFIX}blob put/{self._puts[name]}/{name}", self._replay.reads
-        recorded = await self._replay.recall(question, _nothing)
-        if reads.is_behind and (reference := parse_reference(recorded or "")):
+        label = f"blob {self._puts[name]} {name}"
+        if self._replay.is_behind and (reference := parse_reference(await self._replay.recall(label) or "")):
             await transfer.drain(source)  # It was stored before a wait, but the handler may rely on reading it.
         else:
             reference = await transfer.upload(self._store, source)
-            reads.set(question, str(reference))
+            self._replay.copies[label] = str(reference)
         add_write(self._replay.changes, key, str(reference))
         return BlobInfo(name, reference.size_bytes)
 
@@ -111,7 +109,7 @@ class Blobs:
             return json.dumps(sizes)
 
         start = name_key(prefix) if prefix != "" else NAME_PREFIX
-        sizes = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}blob names/{prefix}", fetch) or "")
+        sizes = json.loads(await self._replay.read("ctx.blobs.list", fetch, prefix) or "")
         for key, text in self._replay.changes.writes.items():
             if key.startswith(start):
                 reference = parse_reference(text or "")
@@ -126,10 +124,6 @@ class Blobs:
     def _writable_key(self, name: str) -> str:
         self._replay.refuse_in_step("changes ctx.blobs", "write outside the step")
         return name_key(name)
-
-
-async def _nothing() -> None:
-    return None
 
 
 class BlockingBlobs(BlockingView[Blobs]):

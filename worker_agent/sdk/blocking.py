@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -23,10 +23,11 @@ class BlockingView(Generic[Target]):
 
     def _wait(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop, with this thread's context variables, and return its result."""
-        return asyncio.run_coroutine_threadsafe(_run_for(current_caller(), call), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(run_for(current_caller(), call), self._loop).result()
 
 
-async def _run_for(caller: object, call: Coroutine[Any, Any, T]) -> T:
+async def run_for(caller: object, call: Awaitable[T]) -> T:
+    """Await a call in an asyncio task that acts for another caller."""
     act_for(caller)
     return await call
 

@@ -21,7 +21,7 @@ from coordinator.common.model.keys import check_key
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.schedules.model import ScheduleOptions, define
-from coordinator.features.tasks.children import ENTRY_PREFIX
+from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from coordinator.features.tasks.functions import (
     Returned,
     TaskFunction,
@@ -50,21 +50,19 @@ from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest, identify
 from worker_agent.sdk.replay.inbox import Inbox, PendingMessage
-from worker_agent.sdk.replay.waits import is_signalled
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
     CacheVersion,
     Invocation,
-    JournalEntry,
     Now,
-    Result,
     Runtime,
     SendSignal,
     Signal,
     Submission,
 )
 from worker_agent.sdk.state import BlockingState, State
+from worker_agent.sdk.steps import Step, check_name, run_step
 from worker_agent.sdk.values import TaskBlobs
 from worker_agent.sdk.workspace.api import BlockingWorkspace, Workspace
 from worker_agent.sdk.workspace.blocks import Blocks, blocking_block
@@ -75,6 +73,19 @@ T = TypeVar("T")
 
 _is_awaited = ContextVar("is_awaited", default=False)
 """Set while `ctx.call` submits its child, which therefore does not wait for a commit."""
+
+
+class Selected(NamedTuple):
+    """What has ended a `ctx.select`."""
+
+    name: str
+    """The signal's name, or the task's id."""
+    value: Any
+    """The signal's value. None for a task."""
+
+
+def _after(seconds: Any, what: str) -> Callable[[int], int]:
+    return math.ceil(check_duration(seconds, what) * 1000).__add__
 
 
 class _CacheVersions(NamedTuple):
@@ -93,15 +104,28 @@ class _TaskInfo:
     log = logging.getLogger("task")
     """A logger. Everything that a handler logs or prints is stored with its attempt."""
 
-    def __init__(self, invocation: Invocation) -> None:
+    def __init__(self, invocation: Invocation, replay: Replay) -> None:
+        self._replay = replay
         self._invocation = invocation
         self.task_id = invocation.task_id
         self.user = invocation.user
         """Empty if the task was submitted without a user."""
         self.attempt = invocation.attempt
         """Starts at 1. It also counts runs that do not use up `attempts_max`, such as throttled ones."""
-        self.idempotency_key = invocation.idempotency_key
-        """The same in every attempt of this task. Pass it to external services so that they can drop duplicates."""
+
+    @property
+    def idempotency_key(self) -> str:
+        """The running step's own key, which is the same in every attempt. With it, a service can drop a duplicate.
+
+        Raises:
+            InvalidRequest: It is read outside a step.
+        """
+        if not (path := self._replay.scope.step):
+            raise InvalidRequest(
+                "ctx.idempotency_key belongs to a step, so read it inside one, as in ctx.step('charge', lambda: "
+                "charge(order, ctx.idempotency_key)); for one key for the whole task, use ctx.task_id"
+            )
+        return digest([self._invocation.idempotency_key, path])
 
 
 class Context(_TaskInfo):
@@ -110,7 +134,7 @@ class Context(_TaskInfo):
     def __init__(
         self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox, meter: Meter
     ) -> None:
-        super().__init__(invocation)
+        super().__init__(invocation, replay)
         self.quota = Quota(runtime, replay)
         self._meter = meter
         self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
@@ -118,7 +142,6 @@ class Context(_TaskInfo):
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._user_key = invocation.user_key
-        self._replay = replay
         self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
@@ -187,36 +210,39 @@ class Context(_TaskInfo):
         return Llm(self, self._replay, self._meter, self._resources.get(Endpoint))
 
     @overload
-    async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(
+        self, name: str | Step, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     @overload
-    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    async def step(self, name: str | Step, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call an async or plain function and store its result. Later attempts get the result without the call.
 
         The result comes back as the function's annotated return type, or else as plain JSON, in every attempt.
 
         Args:
-            name: Identifies the step in a replay, together with the function and its arguments.
+            name: Identifies the step in a replay, together with the function and its arguments. Pass a
+                `Step` to give it retries or a timeout, or to run it at most once.
             function: What to call. It runs again after a crash before its result is stored.
             *args: Its positional arguments.
             **kwargs: Its keyword arguments.
 
         Raises:
             InvalidRequest: The result cannot be stored, the arguments changed, or concurrent calls look the same.
-            NonDeterministic: An earlier attempt made this call with other arguments.
 
         Examples:
             ```python
-            receipt = await ctx.step("charge", charge_card, order, ctx.idempotency_key)
+            receipt = await ctx.step("charge", lambda: charge_card(order, ctx.idempotency_key))
             ```
         """
-        _check_name(name)
+        options, name = (name, name.name) if isinstance(name, Step) else (None, check_name(name))
         if not callable(function):
             raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
         identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
-            value = await run(partial(function, *args, **kwargs))
+            once = partial(run, partial(function, *args, **kwargs))
+            value = await (run_step(self._replay, options, once) if options else once())
             if identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
@@ -240,7 +266,7 @@ class Context(_TaskInfo):
             InvalidRequest: The task is not serial, or the call is inside a step.
         """
         if name:
-            _check_name(name)
+            check_name(name)
         return await self._inbox.take(name)
 
     async def now(self, name: str = "ctx.now") -> datetime:
@@ -249,7 +275,7 @@ class Context(_TaskInfo):
         Args:
             name: Tells the calls of concurrent branches apart.
         """
-        return await self._draw(name, datetime, lambda: datetime.fromtimestamp(self._replay.now_ms / 1000, UTC))
+        return await self._draw(name, datetime, lambda: datetime.fromtimestamp(self._replay.writer.now_ms / 1000, UTC))
 
     async def uuid(self, name: str = "ctx.uuid") -> UUID:
         """Return a random UUID, and the same one in a replay.
@@ -263,27 +289,28 @@ class Context(_TaskInfo):
         async def draw() -> T:
             return function()
 
-        _check_name(name)
-        identity = Identity(name, digest([name, kind.__name__]), is_opaque=True)
+        check_name(name)
+        identity = Identity(name, digest([name, kind.__name__]), is_opaque=True, role="time")
         value: T = await self._replay.step(identity, draw, ResultType(decoder(kind)))
         return value
 
     async def sleep(self, seconds: float | None = None, *, until: datetime | None = None) -> None:
         """Wait for a duration or until a time, up to a year from now, without occupying a slot.
 
-        Once every branch of the handler waits, its changes commit, and the user's next serial task may run.
+        Once no step is running, the handler's changes commit, and the user's next serial task may run.
 
         Args:
             seconds: How long to wait.
             until: Or when to continue, with a time zone.
 
         Raises:
-            InvalidRequest: The time is negative, not finite, too far away, or has no time zone.
+            InvalidRequest: The time is negative, not finite, too far away, or has no time zone. Or the caller is
+                another asyncio task than the handler's own; use `select`.
         """
         if (seconds is None) == (until is None):
             raise InvalidRequest("ctx.sleep takes either seconds or until=; pass exactly one")
         if until is None:
-            await self._wait("ctx.sleep", "", check_duration(seconds, "the time to sleep"))
+            await self._replay.wait("ctx.sleep", _after(seconds, "the time to sleep"))
             return
         if not isinstance(until, datetime) or until.utcoffset() is None:
             raise InvalidRequest(f"until is {until!r:.100}; pass a datetime with a time zone, as from ctx.now()")
@@ -294,7 +321,7 @@ class Context(_TaskInfo):
                 raise InvalidRequest(f"until is {until.isoformat()}; use a time within 366 days")
             return until_ms
 
-        await self._replay.wait(Identity("ctx.sleep", digest(["until", until_ms])), "", check)
+        await self._replay.wait("ctx.sleep", check)
 
     async def wait_for(self, name: str, *, timeout_s: float = WAIT_S_MAX, default: Any = None) -> Any:
         """Return the value of the task's next signal with this name, or `default` after `timeout_s`.
@@ -316,12 +343,66 @@ class Context(_TaskInfo):
             ```
         """
         check_signal_name(name)
-        end = await self._wait(f"ctx.wait_for {name}", name, check_duration(timeout_s, "timeout_s"))
-        return json.loads(end.value) if is_signalled(end) else default
+        end = await self._replay.wait(f"ctx.wait_for {name}", _after(timeout_s, "timeout_s"), [name])
+        return json.loads(end[1]) if end else default
 
-    async def _wait(self, name: str, signal: str, seconds: float) -> JournalEntry:
-        identity = Identity(name, digest([name, seconds]))
-        return await self._replay.wait(identity, signal, lambda now_ms: now_ms + math.ceil(seconds * 1000))
+    async def select(self, *signals: str, tasks: Sequence[str] = (), timeout_s: float = WAIT_S_MAX) -> Selected | None:
+        """Wait like `wait_for`, for the first of several signals and tasks. Return None after `timeout_s`.
+
+        The other signals stay buffered, and the other tasks go on.
+
+        Args:
+            *signals: The names of signals.
+            tasks: The ids of tasks. `result` then returns the outcome of the one that has ended.
+            timeout_s: How long to wait, in seconds; at most and by default 366 days.
+
+        Raises:
+            InvalidRequest: A name, an id or the timeout is invalid, or there is nothing to wait for.
+
+        Examples:
+            ```python
+            match await ctx.select("stop", tasks=[child_id], timeout_s=3600):
+                case Selected("stop"): ...
+                case Selected(task_id): report = await ctx.result(task_id)
+                case None: ...
+            ```
+        """
+        if isinstance(tasks, str) or not (signals or tasks):
+            raise InvalidRequest("ctx.select has nothing to wait for; pass names of signals, or a list of ids as tasks")
+        for name in signals:
+            check_signal_name(name)
+        for task_id in tasks:
+            check_key(task_id, "task id")
+            await self._outbox.release(task_id)
+        names, until_ms = sorted(set(signals)), _after(timeout_s, "timeout_s")
+        end = await self._replay.wait(" ".join(["ctx.select", *names])[:200], until_ms, names, sorted(set(tasks)))
+        return end and Selected(end[0], json.loads(end[1]))
+
+    async def commit(self) -> None:
+        """Commit the changes so far, so that others see them and a later failure keeps them.
+
+        Raises:
+            InvalidRequest: The call is inside a step, or in another asyncio task than the handler's own.
+        """
+        await self._replay.commit_now()
+
+    async def patched(self, name: str) -> bool:
+        """Return False if the task passed this point under code without this call, and otherwise True.
+
+        A task always gets the same answer for a name. Remove the call once no older task is left.
+
+        Args:
+            name: Names the change.
+
+        Examples:
+            ```python
+            if await ctx.patched("fraud check"):
+                await ctx.step("check", check_for_fraud, order)
+            ```
+        """
+        if (answer := await self._replay.recall(label := f"patch {check_name(name)}")) is None:
+            self._replay.remember(label, answer := not self._replay.order.is_replaying)
+        return bool(answer)
 
     async def signal(self, task_id: str, name: str, value: Any = True) -> None:
         """Send a signal to another task, at once. Like a step, it is not repeated by a retry.
@@ -340,12 +421,12 @@ class Context(_TaskInfo):
         text = new_signal(name, value).value
 
         async def send() -> None:
-            signal_id = new_signal(name, None, digest([self.idempotency_key, self._replay.step_path])).id
+            signal_id = new_signal(name, None, self.idempotency_key).id
             await self._runtime.call(SendSignal(task_id, Signal(signal_id, name, text, 0)))
 
         self._inbox.note_effect()
         inputs = digest([task_id, name, json.loads(text)])
-        identity = Identity(f"ctx.signal {name}", inputs, is_checked=True)
+        identity = Identity(f"ctx.signal {name}", inputs)
         await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
@@ -392,7 +473,6 @@ class Context(_TaskInfo):
         Raises:
             InvalidRequest: UnknownTask, InvalidArguments or PayloadTooLarge.
             Forbidden: It is for another user, and this task lacks `cross_user=True`.
-            NonDeterministic: An earlier attempt passed other arguments, although the state has not changed.
 
         Examples:
             ```python
@@ -414,12 +494,18 @@ class Context(_TaskInfo):
 
             propagate.inject(trace_context)
         inputs = digest(["ctx.submit", name, user, json.loads(text)])
-        identity = Identity(ENTRY_PREFIX + str(name), inputs, is_checked=True)
+        identity = Identity(ENTRY_PREFIX + str(name), inputs)
         self._inbox.note_effect()
         asked_ms = None
         if user and user != self.user:
-            recorded = await self._replay.peek(identity)
-            asked_ms = recorded.started_unix_ms if recorded else await self._runtime.call(Now())
+            recorded = self._replay.peek(identity)
+            asked_ms = recorded.started_ms if recorded else await self._runtime.call(Now())
+        child = Child(str(name), user, digest(self._replay.scope.peek_path(identity.digest)), bool(detached))
+
+        async def describe() -> dict[str, Any]:
+            return child._asdict()
+
+        await self._replay.step(identity, describe, ResultType())  # First, so that no retry plans another child.
         submission = Submission(
             generation=asked_ms,
             name=str(name),
@@ -428,7 +514,7 @@ class Context(_TaskInfo):
             delay_s=float(delay_s),
             deadline_s=float(deadline_s),
             timeout_s=float(timeout_s),
-            idempotency_key=await self._replay.child_key(identity, str(name), user, bool(detached)),
+            idempotency_key=child.key,
             arguments=await store_value(
                 TaskBlobs(self._runtime, user, False, asked_ms), text, PAYLOAD_INLINE_BYTES_MAX
             ),
@@ -500,7 +586,7 @@ class Context(_TaskInfo):
         await self._outbox.release(task_id)
 
         async def outcome() -> Any:
-            stored, user = await self._replay.wait_for_child(task_id, self._runtime.call(Result(task_id)))
+            stored, user = await self._replay.waits.wait_for_child(self._replay.work, task_id)
             return json.loads(self._replay.admit(await load_value(TaskBlobs(self._runtime, user), stored)))
 
         async def wait() -> Any:
@@ -551,7 +637,6 @@ class Context(_TaskInfo):
     @property
     def cache(self) -> Cache:
         """The tiered cache."""
-        self._replay.note_unrecorded_input()
         tiers = self._resources.get(TieredCache)
         versions, settings = _CacheVersions(self._runtime), self._resources.settings
         return Cache(tiers, versions, settings, self.user, self._user_key, self._run_loader, self._replay.admit)
@@ -580,12 +665,6 @@ def current_context() -> Context:
             "or from work that the handler starts and waits for"
         )
     return context
-
-
-def _check_name(name: str) -> None:
-    check_key(name, "step name")
-    if not name.isprintable():
-        raise InvalidRequest(f"step name {name!r} has control characters; use printable text")
 
 
 class BlockingCache(BlockingView[Cache]):
@@ -625,7 +704,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     """The first argument of a plain handler: `Context` without `await`."""
 
     def __init__(self, context: Context) -> None:
-        _TaskInfo.__init__(self, context._invocation)
+        _TaskInfo.__init__(self, context._invocation, context._replay)
         BlockingView.__init__(self, context, context._loop)
         self.state = BlockingState(context.state, self._loop)
         self.quota = BlockingQuota(context.quota, self._loop)
@@ -665,6 +744,9 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     uuid = blocking(Context.uuid)
     sleep = blocking(Context.sleep)
     wait_for = blocking(Context.wait_for)
+    select = blocking(Context.select)
+    commit = blocking(Context.commit)
+    patched = blocking(Context.patched)
     signal = blocking(Context.signal)
     emit = blocking(Context.emit)
     take_pending = blocking(Context.take_pending)

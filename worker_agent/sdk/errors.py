@@ -16,8 +16,8 @@ class PermanentError(Exception):
     """Fail the task without another attempt."""
 
 
-class NonDeterministic(PermanentError):
-    """A replay of the handler made other calls than its journal holds."""
+class NonDeterministic(Exception):
+    """A replay of the handler made other calls than its journal holds. The task is paused."""
 
 
 class StepTimeout(PermanentError, TimeoutError):
@@ -49,8 +49,8 @@ class Suspended(BaseException):
     """Unwinds a handler whose task goes on waiting without a process. Catching it has no effect."""
 
 
-class StateChanged(Suspended):
-    """Unwinds a handler that must run again at once, because a key that it read and wrote has changed."""
+class Released(Suspended):
+    """Unwinds a handler that must run again at once, because a key has changed or its worker is stopping."""
 
 
 class UrlRefused(PermanentError):

@@ -6,8 +6,7 @@ import io
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, TextIO
 
@@ -26,11 +25,10 @@ class AttemptLog:
         self.is_used = False
         self.is_muted = False
         """Set while a replay repeats what the log already has."""
-        self.unmuted_blocks = 0
 
     def write(self, text: str) -> None:
         """Send the lines that this text completes."""
-        if self.is_muted and not self.unmuted_blocks:
+        if self.is_muted:
             return
         self.is_used, thread = True, threading.get_ident()
         *lines, rest = (self._unfinished.pop(thread, "") + text).split("\n")
@@ -49,18 +47,6 @@ class AttemptLog:
 
 current_logs: ContextVar[tuple[AttemptLog, ...]] = ContextVar("logs", default=())
 """Empty outside a handler. A batch handler writes to the logs of all its tasks."""
-
-
-@contextmanager
-def unmuted(logs: Sequence[AttemptLog]) -> Iterator[None]:
-    """Keep what is written during the block, even in a replay."""
-    for log in logs:
-        log.unmuted_blocks += 1
-    try:
-        yield
-    finally:
-        for log in logs:
-            log.unmuted_blocks -= 1
 
 
 class _RoutedStream:

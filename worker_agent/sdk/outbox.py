@@ -8,13 +8,11 @@ from dataclasses import replace
 from functools import partial
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
-from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, TooManySchedules
-from coordinator.common.model.keys import SCHEDULES_MAX, SYSTEM_PREFIX
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, TooManySchedules
+from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.features.schedules.model import check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.replay.failures import restore_failure, store_failure
-from worker_agent.sdk.replay.identity import digest
 from worker_agent.sdk.runtime import CheckSubmission, ListSchedules, Now, Runtime, Submission, Submit
 from worker_agent.sdk.state import WRITE_BYTES_MAX
 
@@ -44,7 +42,7 @@ class Outbox:
             Submission(definition.task, definition.arguments, self._user, definition.priority, 0, 0, 0, "check", {})
         )
         fetch = partial(self._runtime.call, ListSchedules())
-        stored = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}schedule-rates", fetch) or "{}")
+        stored = json.loads(await self._replay.read("ctx.schedule", fetch, "rates") or "{}")
         exists = dict.fromkeys(stored, "stored") | self._replay.changes.schedules
         if not exists.get(name) and sum(map(bool, exists.values())) >= SCHEDULES_MAX:
             raise TooManySchedules(
@@ -60,9 +58,9 @@ class Outbox:
         self._set(name, None)
 
     async def submit(self, submission: Submission) -> str:
-        """Submit a child at once and return its id. A replay of committed code does not submit it again."""
-        question = f" {SYSTEM_PREFIX}child/{submission.idempotency_key}"
-        return str(await self._replay.recall(question, partial(self._runtime.call, Submit(submission))))
+        """Submit a child at once and return its id. The key makes it safe to repeat."""
+        fetch = partial(self._runtime.call, Submit(submission))
+        return str(await self._replay.read("the id of a child", fetch, submission.idempotency_key))
 
     async def delay(self, submission: Submission) -> str:
         """Add a delayed child and return its id."""
@@ -72,7 +70,7 @@ class Outbox:
             return str(now_ms)
 
         task_id = await self._check(submission)
-        self._called_ms[task_id] = int(await self._replay.recall(f" {SYSTEM_PREFIX}delay/{task_id}", now) or 0)
+        self._called_ms[task_id] = int(await self._replay.read("the time of a delay", now, task_id) or 0)
         size = sum(len(text.encode()) for text in (submission.arguments, submission.user, submission.name))
         self._grow(size + len(json.dumps(submission.trace_context)) + CHILD_OVERHEAD_BYTES)
         self._replay.changes.children[task_id] = submission
@@ -118,17 +116,9 @@ class Outbox:
         changes.size_bytes += size_bytes
 
     async def _check(self, submission: Submission) -> str:
-        """Return the id that a submission would get, or raise its refusal. A replay of committed code gets the same."""
-
-        async def fetch() -> str:
-            try:
-                return json.dumps({"id": await self._runtime.call(CheckSubmission(submission))})
-            except (InvalidRequest, Forbidden) as error:
-                return json.dumps({"error": store_failure(error)})
+        """Return the id that a submission would get, or raise its refusal."""
 
         # A delay that is computed from the clock differs in a replay, and the key already identifies a child.
         question = vars(replace(submission, trace_context={}, delay_s=0, deadline_s=0, timeout_s=0, generation=None))
-        answer = json.loads(await self._replay.read(f"{SYSTEM_PREFIX}check/{digest(question)}", fetch) or "")
-        if "error" in answer:
-            raise restore_failure(answer["error"]) or InvalidRequest(answer["error"])
-        return str(answer["id"])
+        fetch = partial(self._runtime.call, CheckSubmission(submission))
+        return str(await self._replay.read("the check of a task", fetch, question))

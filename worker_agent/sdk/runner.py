@@ -22,19 +22,24 @@ from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.private import key_prefix
 from worker_agent.sdk.cache.tiered import TieredCache
 from worker_agent.sdk.context import Context
-from worker_agent.sdk.errors import Suspended, Throttled
+from worker_agent.sdk.errors import PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.llm.intercept import meter_clients
 from worker_agent.sdk.metering.attribution import Owner, owned_by
 from worker_agent.sdk.metering.call import CallRefused
 from worker_agent.sdk.metering.meter import Meter
+from worker_agent.sdk.outages import find_outage
+from worker_agent.sdk.replay.branches import create_task
 from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.failures import explain_replayed
 from worker_agent.sdk.replay.inbox import Inbox
 from worker_agent.sdk.resources import Resources, SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Runtime
 from worker_agent.sdk.threads import carry_context
 from worker_agent.sdk.values import TaskBlobs, store_changes
 from worker_agent.sdk.workspace.copies import Copies
+
+_DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
 
 
 def describe_error(error: BaseException) -> str:
@@ -95,16 +100,17 @@ class Runner:
 
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None
-    ) -> tuple[str, Changes, list[str]]:
-        """Run one attempt. Return its JSON result, uncommitted changes, and the names of unused recorded steps.
+    ) -> tuple[str, Changes]:
+        """Run one attempt. Return its JSON result and its uncommitted changes.
 
         Large values among them are references. `on_start` is called just before the handler.
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
-        is_serial, task = self._app.handlers[invocation.name].definition.serial, asyncio.current_task()
-        replay = self._replay_type(runtime, invocation.may_resume, self._resources.settings.blob_bytes_max, is_serial)
-        replay.is_shared = invocation.is_shared
+        task, loop = asyncio.current_task(), asyncio.get_running_loop()
+        if loop.get_task_factory() is None:
+            loop.set_task_factory(create_task)
+        replay = self._replay_type(runtime, invocation, self._resources.settings.blob_bytes_max)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
@@ -114,6 +120,7 @@ class Runner:
             self._meters.pop(task, None)
             self._contexts.pop(task, None)
             await meter.close()
+            replay.branches.close()
 
     def unblock_threads(self, task: object) -> None:
         """Stop the model calls and workspace programs for which the threads of a cancelled attempt may be waiting."""
@@ -124,32 +131,41 @@ class Runner:
 
     async def _run(
         self, invocation: Invocation, runtime: Runtime, replay: Replay, meter: Meter, on_start: Callable[[], object]
-    ) -> tuple[str, Changes, list[str]]:
+    ) -> tuple[str, Changes]:
         handler = self._app.handlers[invocation.name]
         decode = partial(self._decoder.decode, handler, is_shared=invocation.is_shared)
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
-        context = replay.waits.ctx = Context(invocation, runtime, replay, self._resources, inbox, meter)
+        context = Context(invocation, runtime, replay, self._resources, inbox, meter)
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
         owner = Owner(self._refuses_unattributed, context, meter, package)
         with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
-            if invocation.may_resume and invocation.attempt > 1:
-                await replay.load()  # Before the handler logs what it has logged before.
+            if invocation.may_resume:
+                await replay.load()
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
-            arguments = handler.bind(context, await decode(text, invocation.user))
             try:
-                if handler.batch_size:
-                    result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)
-                else:
-                    on_start()
-                    result = await invoke(handler.function, **arguments)
+                try:
+                    arguments = handler.bind(context, await decode(text, invocation.user))
+                    inbox.is_starting = invocation.name in self._plain_handlers
+                    if handler.batch_size:
+                        result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)
+                    else:
+                        on_start()
+                        result = await invoke(handler.function, **arguments)
+                except Exception as error:
+                    if replay.order.is_replaying and not isinstance(error, _DELIBERATE) and not find_outage(error):
+                        replay.check()  # The earlier attempts got further, so the code may have changed.
+                        await replay.order.catch_up(f"raises {describe_error(error)[:200]}")
+                    raise
+                replay.check()
+                await replay.order.catch_up("returns")
             except asyncio.CancelledError:
-                replay.waits.raise_if_unwound()
+                replay.branches.raise_if_unwound()
                 raise
             except (Exception, Throttled, Suspended, BaseExceptionGroup) as error:
-                replay.waits.raise_if_unwound()
+                replay.branches.raise_if_unwound()
                 causes = _leaves(error)
                 if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
                     for cause in causes:
@@ -157,18 +173,23 @@ class Runner:
                             raise cause from None
                         replay.note_throttle(cause)
                 replay.check()
-                replay.explain(error)
+                explain_replayed(error)
                 if refusal := _wrapped_refusal(error):
                     raise refusal from None
                 raise
-            replay.waits.raise_if_unwound()
+            replay.branches.raise_if_unwound()
             replay.waits.close()
             replay.check()
             text = handler.encode_result(result, self._resources.settings.payload_bytes_max)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)
-            unused = await replay.finish(is_retry=invocation.attempt > 1)
-            return text, replay.changes, unused
+            await replay.finish()
+            return text, replay.changes
+
+    def out_of_time(self, task: object) -> tuple[float, str]:
+        """Return `Replay.out_of_time` for the attempt that an asyncio task runs."""
+        context = self._contexts.get(task)
+        return context._replay.out_of_time() if context else (0, "")
 
     def interrupt(self, task_id: str, attempt: int, message_id: str, may_take: bool) -> None:
         """Pass a newer message to `Inbox.interrupt` of an attempt, if it still runs."""

@@ -40,7 +40,7 @@ class Invocation(NamedTuple):
     idempotency_key: str
     trace_context: dict[str, str]
     may_resume: bool = True
-    """Whether the journal may have entries. It is then read before the state, because it may have commit points."""
+    """Whether the journal may have entries."""
     restarts: int = 0
     """How many earlier attempts were stopped so that the next one could take a newer message."""
     user_key: str = ""
@@ -49,6 +49,8 @@ class Invocation(NamedTuple):
     """Whether the process may run other attempts meanwhile."""
     task_class: str = ""
     """Such as "P0"."""
+    patience_s: float = 1.0
+    """How long a replay may be blocked by an unclaimed entry before its task is paused."""
 
 
 @dataclass(frozen=True)
@@ -107,6 +109,11 @@ class Changes:
     children: dict[str, Submission] = field(default_factory=dict)
     """Delayed children by id."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to commit."""
+        return not (self.writes or self.logs or self.taken or self.schedules or self.children)
+
 
 @dataclass(frozen=True)
 class ReadState(Request[str | None]):
@@ -150,12 +157,16 @@ class CacheInvalidate(Request[tuple[int, CacheTuning]]):
     key: str
 
 
+EntryKind: TypeAlias = Literal[
+    "step", "failure", "read", "value", "wait", "wake", "commit", "revision", "output", "retraction"
+]
+
+
 @dataclass(frozen=True)
 class JournalEntry:
     """One row of a task's journal. Output and retraction entries share one numbering, which starts at 1."""
 
-    kind: Literal["step", "failure", "read", "output", "retraction", "wait", "wake", "value", "commit", "pin", "unpin"]
-    """waits.py and reads.py describe the last six."""
+    kind: EntryKind
     key: str = ""
     """Identifies the entry in a replay. It is opaque to the runtime."""
     name: str = ""
@@ -170,7 +181,7 @@ class JournalEntry:
 class ReadJournal(Request[tuple[list[JournalEntry], str]]):
     """Return a page of the entries of earlier attempts, and the next cursor. The first and the last cursor are "".
 
-    Steps, failures and reads come in order, and then output and retractions in order.
+    The step log comes in order, and then output and retractions in order.
     """
 
     cursor: str
@@ -194,7 +205,7 @@ class Append(Request[int | None]):
 
 @dataclass(frozen=True)
 class StartStep(Request[int]):
-    """Return `Now` if a step's function may run. Raises TaskCancelled if the attempt has lost its lease or fence."""
+    """Return `Now` if a step's function may run, or 0 if the worker is stopping. Raises TaskCancelled."""
 
     frees_space: bool = False
     """As in `Changes`. Without it, a task that cannot commit because its user is full ends here."""
@@ -219,7 +230,7 @@ class ForgetReads(Request[None]):
 
 
 Activity: TypeAlias = Literal["running", "held", "awaiting", "committed"]
-"""What a handler with a pending wait does. Except when it is running, all of its branches are blocked:
+"""What a handler with a pending wait does. Except when it is running, it has no step in flight:
 
 - held: it must stay in memory, for example because it waits inside a step.
 - awaiting: it waits for a child, so it has not committed.
@@ -258,6 +269,8 @@ class Wait(Request[Wakeup]):
     signals: list[str]
     children: list[str]
     """The tasks whose results are awaited through `Result`."""
+    since_unix_ms: int = 0
+    """When the latest wait for a time or a signal began."""
 
 
 @dataclass(frozen=True)

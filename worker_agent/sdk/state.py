@@ -24,7 +24,7 @@ from coordinator.common.model.logs import (
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value
 from worker_agent.sdk.blocking import BlockingView, blocking
-from worker_agent.sdk.errors import RetryAfter, StaleRead
+from worker_agent.sdk.errors import StaleRead
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import digest
@@ -34,6 +34,8 @@ from worker_agent.sdk.values import TaskBlobs
 WRITE_KEYS_MAX = 900
 WRITE_BYTES_MAX = 6 << 20
 """A task's state changes must fit one atomic write."""
+_Page = tuple[int, int, int, list[str]]
+"""See `ReadLog`."""
 
 
 class State:
@@ -111,7 +113,11 @@ class State:
             prefix: Only keys that begin with this.
         """
         self._check("-" if prefix == "" else prefix)
-        keys = set(json.loads(await self._ask(ReadKeys(prefix))))
+        keys = set(
+            json.loads(
+                await self._replay.read("ctx.state.keys", partial(self._runtime.call, ReadKeys(prefix)), prefix) or ""
+            )
+        )
         changes = self._replay.changes
         keys -= changes.writes.keys()
         keys.update(key for key, text in changes.writes.items() if text is not None)
@@ -193,35 +199,7 @@ class State:
         self._check(key)
         async with self._locks[key]:
             change = self._replay.changes.logs.get(key, LogChange())
-            if key in self._replay.changes.writes or not (answer := await self._ask(ReadLog(key, 0, 0, 0))):
-                return (await self._read_with(change, key, 0, POSITION_MAX))[0].values
-            first, end, _, _ = json.loads(answer)
-            start = change.first_after(first, end)
-            texts = [*await self._read_again(key, start, end), *change.values[max(0, start - end) :]]
-        return self._decode_entries(key, texts)
-
-    async def _read_again(self, key: str, start: int, end: int) -> list[str]:
-        """Fetch committed entries in every attempt, and record only their digest."""
-        texts: list[str] = []
-        while (position := start + len(texts)) < end:
-            answer = await self._runtime.call(ReadLog(key, position, None, end - position))
-            *_, found_at, more = json.loads(answer) if answer else (position, [])
-            if found_at != position or not more:
-                break
-            texts += more
-        found = digest(texts)
-
-        async def fetch() -> str:
-            if start + len(texts) < end:
-                raise RetryAfter(0.1, f"another writer trimmed log {key!r} while this task read it")
-            return found
-
-        if await self._replay.read(SYSTEM_PREFIX + json.dumps(["digest", key, start, end]), fetch) != found:
-            raise StaleRead(
-                f"log {key!r} was trimmed or deleted while the task was waiting, so the task cannot continue from "
-                "the entries that it had read; submit it again"
-            )
-        return texts
+            return (await self._read_with(change, key, 0, POSITION_MAX, is_copied=False))[0].values
 
     async def length(self, key: str) -> int:
         """Return the number of entries in a log.
@@ -274,18 +252,20 @@ class State:
         async with self._locks[key]:
             return await self._read_with(self._replay.changes.logs.get(key, LogChange()), key, start, count)
 
-    async def _read_with(self, change: LogChange, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
+    async def _read_with(
+        self, change: LogChange, key: str, start: int | None, count: int, *, is_copied: bool = True
+    ) -> tuple[LogPage[Any], int]:
         if start is None:
             last = max(0, min(count, POSITION_MAX if change.keep is None else change.keep) - len(change.values))
             request = ReadLog(key, 0, last, last)
         else:
             request = ReadLog(key, max(start, change.trim_before), None, count)
-        first, end, position, texts = await self._fetch(request)
+        first, end, position, texts = await self._fetch(request, is_copied)
         first, own_end = change.first_after(first, end), end + len(change.values)
         start = min(own_end, max(first, own_end - count if start is None else start))
         position, texts = max(position, start), texts[max(0, start - position) :]
         while len(texts) < count and (following := position + len(texts)) < end:
-            *_, found_at, more = await self._fetch(ReadLog(key, following, None, count - len(texts)))
+            *_, found_at, more = await self._fetch(ReadLog(key, following, None, count - len(texts)), is_copied)
             if found_at > following:  # Another writer has trimmed the log. Never return a page with a gap.
                 position, texts = found_at, []
             elif not more:
@@ -300,32 +280,43 @@ class State:
         except ValueError as error:
             raise InvalidRequest(f"log {key!r} has an entry that is not JSON ({error}); trim or delete it") from None
 
-    async def _fetch(self, request: ReadLog) -> tuple[int, int, int, list[str]]:
+    async def _fetch(self, request: ReadLog, is_copied: bool = True) -> _Page:
         """Return the answer to a `ReadLog`, without this task's appends and trims. A list counts as a log."""
-        if request.key not in self._replay.changes.writes and (answer := await self._ask(request)):
-            first, end, start, texts = json.loads(answer)
-            return first, end, start, texts
+        if request.key not in self._replay.changes.writes and (found := await self._ask(request, is_copied)):
+            return found
         items = [] if request.key in self._replay.changes.logs else await self._get_list(request.key)
         start = min(len(items), request.start if request.last is None else max(0, len(items) - request.last))
         page = items[start : start + request.limit]
         return 0, len(items), start, list(map(json.dumps, page))
 
-    async def _ask(self, request: ReadLog | ReadKeys) -> str:
-        question = SYSTEM_PREFIX + json.dumps([type(request).__name__, *vars(request).values()])
-        return await self._replay.read(question, partial(self._answer, request)) or ""
+    async def _ask(self, request: ReadLog, is_copied: bool = True) -> _Page | None:
+        """Read a page, and record only its range and digest. It `is_copied` if the task later steps aside."""
+        replay, key, texts = self._replay, request.key, None
 
-    async def _answer(self, request: ReadLog | ReadKeys) -> str | None:
-        """Fetch an answer. If a deployment has changed a read before a wait, the log still ends where it did then."""
-        if isinstance(request, ReadKeys):
-            return await self._runtime.call(request)
-        if not (seen := self._replay.recorded_like(SYSTEM_PREFIX + json.dumps(["ReadLog", request.key])[:-1])):
-            return await self._runtime.call(request)
-        end = json.loads(seen)[1]
-        start = min(end, request.start if request.last is None else max(0, end - request.last))
-        if not (answer := await self._runtime.call(ReadLog(request.key, start, None, min(request.limit, end - start)))):
+        async def fetch() -> str | None:
+            nonlocal texts
+            if not (answer := await self._runtime.call(request)):
+                return None
+            *positions, texts = json.loads(answer)
+            return json.dumps([*positions, len(texts), digest(texts)[:16]])
+
+        if not (answer := await replay.read(key, fetch, [request.start, request.last, request.limit])):
             return None
-        first, _, found_at, texts = json.loads(answer)
-        return json.dumps([min(first, end), end, min(found_at, end), texts[: max(0, end - found_at)]])
+        first, end, start, count, expected = json.loads(answer)
+        if texts is None and count:
+            if copy := await replay.recall(f"log {expected}"):
+                return first, end, start, copy
+            for each in (request, ReadLog(key, start, None, count)):
+                if digest(texts := json.loads(await replay.request(each) or "[[]]")[-1][:count])[:16] == expected:
+                    break
+            else:
+                if replay.is_behind:
+                    problem = f"log {key!r} was trimmed or deleted while the task was waiting"
+                    replay.fail(StaleRead(f"{problem}, so it cannot continue from what it had read; submit it again"))
+                await replay.read_again(key)
+        if texts and is_copied and f"log {expected}" not in replay.journal.values:
+            replay.copies[f"log {expected}"] = texts
+        return first, end, start, texts or []
 
     async def _get_list(self, key: str) -> list[Any]:
         if not isinstance(items := await self.get(key, []), list):

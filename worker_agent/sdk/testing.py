@@ -82,6 +82,7 @@ class AppTester:
         """The ids of the tasks that the test has named."""
         self._errors: dict[str, BaseException] = {}
         """What the handler of each dead letter has raised."""
+        self._running_s: defaultdict[str, float] = defaultdict(float)
         self._output: dict[tuple[str, int], Any] = {}
         self.state = self._cluster.state.values
         """Committed values by user and key; a log is a list. Tests may change them."""
@@ -90,8 +91,6 @@ class AppTester:
         self.cache_versions: dict[str, int] = {}
         """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
         self.cache_tuning = CacheTuning()
-        self.unused_steps: list[str] = []
-        """The names of the recorded steps that the last successful attempt did not ask for."""
         self.tokens_used: defaultdict[str, float] = defaultdict(float)
         """Tokens charged, by user. An unsettled reservation counts at its estimate."""
         self.model_calls: list[ModelCall] = []

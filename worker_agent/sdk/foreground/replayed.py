@@ -45,6 +45,7 @@ from worker_agent.sdk.loader import app_frames
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.inbox import GRAPH_RUN_PREFIX, STEP_NAME
 from worker_agent.sdk.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
+from worker_agent.sdk.replay.journal import Record
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request
@@ -93,7 +94,7 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         config = replace(config, sandbox=SandboxSettings())  # So that it asks for one, and stops.
         runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), _ShownReplay)
         key = f"{task.id}.{task.submitted_unix_ms}"
-        invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {})
+        invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {}, patience_s=10)
         result, *_ = await runner.run(invocation, recording)
         printer.finish(json.loads(await load_value(TaskBlobs(recording), result)))
     finally:
@@ -121,28 +122,23 @@ class _ShownReplay(Replay):
 
     may_enter_steps = False
 
-    async def _in_order(self, scope: Any, recorded: Any, result_type: Any) -> Any:
-        value = await super()._in_order(scope, recorded, result_type)
-        _show(f"{recorded.entry.kind} {recorded.entry.name}", recorded.entry.value)
-        return value
+    async def _claim(self, record: Record, decode: Any) -> Any:
+        try:
+            return await super()._claim(record, decode)
+        finally:
+            if record.kind in ("step", "failure", "wake"):
+                _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
 
-    async def wait(self, *arguments: Any, **options: Any) -> JournalEntry:
-        end = await super().wait(*arguments, **options)
-        _show(end.name, end.value)
-        return end
-
-    async def _execute(self, step: Any, *arguments: Any, **options: Any) -> Any:
-        if not step.name.startswith(GRAPH_RUN_PREFIX) and not any(
-            path.startswith(f"{step.path}/") for path in self._unused
-        ):
-            stop_replay(f"step {step.name!r} has no recorded result for these arguments")
+    async def _run(self, call: Record, *arguments: Any, **options: Any) -> Any:
+        if not call.name.startswith(GRAPH_RUN_PREFIX) and call.path not in self.journal.unfinished:
+            stop_replay(f"step {call.name!r} has no recorded result for these arguments")
         if not self.may_enter_steps:
-            stop_replay(f"step {step.name!r} did not finish, and entering it without effects needs Linux with Landlock")
-        _show(f"step {step.name}", "did not finish; entering it")
-        return await super()._execute(step, *arguments, **options)
+            stop_replay(f"step {call.name!r} did not finish, and entering it without effects needs Linux with Landlock")
+        _show(f"step {call.name}", "did not finish; entering it")
+        return await super()._run(call, *arguments, **options)
 
-    async def _verify_writes(self) -> None:
-        """Check nothing, because nothing commits."""
+    async def _verify(self) -> bool:
+        return False  # Nothing commits.
 
 
 class _Recording:

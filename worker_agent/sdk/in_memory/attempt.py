@@ -10,6 +10,7 @@ import json
 import math
 import secrets
 import tempfile
+import time
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -24,8 +25,9 @@ from coordinator.features.tasks.router import task_result
 from worker_agent.sandbox.service import Sandboxes, Unmetered
 from worker_agent.sdk.app import App
 from worker_agent.sdk.cache.tuning import CacheTuning
-from worker_agent.sdk.errors import NonDeterministic, StateChanged, Suspended, Throttled
+from worker_agent.sdk.errors import NonDeterministic, Released, Suspended, Throttled
 from worker_agent.sdk.in_memory.cluster import FOREVER_S, MemoryCluster
+from worker_agent.sdk.replay.branches import started_tasks
 from worker_agent.sdk.replay.failures import restore_failure
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import (
@@ -76,6 +78,7 @@ from worker_agent.tasks.executor.link import OwnerLink
 from worker_agent.tasks.executor.pause import FREE_ENTRIES, Pause
 from worker_agent.tasks.owner.requests import Recheck
 
+PATIENCE_S = 0.25
 _OUTPUT_KINDS = ("output", "retraction")
 
 
@@ -84,7 +87,6 @@ class Tester(Protocol):
 
     cache_versions: dict[str, int]
     cache_tuning: CacheTuning
-    unused_steps: list[str]
     tokens_used: defaultdict[str, float]
     token_budgets: dict[str, float]
     model_calls: list[ModelCall]
@@ -93,6 +95,7 @@ class Tester(Protocol):
     _runner: Runner
     _sandboxes: Sandboxes
     _replays: bool
+    _running_s: defaultdict[str, float]
     _errors: dict[str, BaseException]
     _output: dict[tuple[str, int], Any]
 
@@ -116,7 +119,8 @@ class MemoryAttempt:
         """How many steps started but left nothing to replay."""
         self.has_polled = False
         """Whether it has read a key again without a commit point, which a rehearsal cannot repeat."""
-        self._held = held
+        self._held, self._started_s = held, time.monotonic()
+        self.invocation = self.invocation._replace(patience_s=self.patience_s())
         self._outputs = sent.outputs
         self._estimates: dict[str, float] = {}
         self._sandbox = AttemptSandbox(tester._sandboxes, Unmetered(), tempfile.gettempdir())
@@ -124,6 +128,10 @@ class MemoryAttempt:
         self._is_interruptible = False
         self.cluster.running[held] = self
         self.task = asyncio.create_task(self._run())
+
+    def patience_s(self) -> float:
+        """Return a time within which a replay can repeat what the task's attempts have done so far."""
+        return PATIENCE_S + self.tester._running_s[self.invocation.task_id] + time.monotonic() - self._started_s
 
     def stop(self, result: AttemptResult) -> None:
         """Cancel the handler, and report this result whatever it makes of that."""
@@ -166,7 +174,7 @@ class MemoryAttempt:
             self._on_notice(self._held.assignment.notice)
             if self._result is None:
                 write = await self._execute()
-        except StateChanged:
+        except Released:
             self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED))
         except Suspended:
             self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUSPENDED, wait=self.pause.condition))
@@ -178,6 +186,7 @@ class MemoryAttempt:
             if stopping := self._sandbox.end():
                 await asyncio.shield(stopping)
             del self.cluster.running[self._held]
+            self.tester._running_s[self.invocation.task_id] += time.monotonic() - self._started_s
             self.cluster.note_change()
         if self._held.is_current:
             self.link.write(write if self._result is None else AttemptWrite(result=self._result))
@@ -186,15 +195,15 @@ class MemoryAttempt:
     async def _execute(self) -> AttemptWrite:
         tester, self._is_interruptible = self.tester, True
         try:
-            result, changes, unused = await tester._runner.run(self.invocation, self)
+            result, changes = await tester._runner.run(self.invocation, self)
+            await asyncio.sleep(0)  # A lazy append may not have started yet.
             has_steps = self.children or any(each.kind not in _OUTPUT_KINDS for each in self.journal)
             is_batch = tester._app.handlers[self.invocation.name].batch_size
             if tester._replays and has_steps and not (is_batch or self.has_polled or self._result):
-                await _Rehearsal(self).compare(unused)
+                await _Rehearsal(self).compare()
             write = await self._commit_write(changes, [])
         finally:
             self._is_interruptible = False
-        tester.unused_steps = unused
         write.result.outcome, write.result.result = task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result
         return write
 
@@ -235,7 +244,11 @@ class MemoryAttempt:
         """See `Runtime`."""
         if self._result is not None and not isinstance(request, SettleTokens | StopSandbox):
             raise TaskCancelled("the attempt has ended")
-        return cast(R, await self._serve(cast(RuntimeRequest, request)))
+        token = started_tasks.set(None)  # The cluster's asyncio tasks are not the handler's.
+        try:
+            return cast(R, await self._serve(cast(RuntimeRequest, request)))
+        finally:
+            started_tasks.reset(token)
 
     async def _serve(self, request: RuntimeRequest) -> Response:
         tester, cluster, link, user = self.tester, self.cluster, self.link, self.invocation.user
@@ -324,14 +337,13 @@ class _Rehearsal:
     children: set[str] = field(default_factory=set)
     has_new_step: bool = False
 
-    async def compare(self, original_unused: list[str]) -> None:
+    async def compare(self) -> None:
         """Raise NonDeterministic if the replay makes other calls than the original."""
         original, problem, cause = self.original, "", None
         try:
-            *_, unused = await original.tester._runner.run(original.invocation._replace(may_resume=True), self)
-            if skipped := [name for name in unused if name not in original_unused]:
-                problem = f"skipped step {skipped[0]!r}"
-            elif self.children - original.children:
+            invocation = original.invocation._replace(may_resume=True, patience_s=original.patience_s())
+            await original.tester._runner.run(invocation, self)
+            if self.children - original.children:
                 problem = "submitted another child task"
         except NonDeterministic:
             raise

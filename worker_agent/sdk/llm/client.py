@@ -236,7 +236,7 @@ class Llm:
                     await self._context.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity(REPLY_STEP, digest([REPLY_STEP, body]))
+        identity = Identity(REPLY_STEP, digest([REPLY_STEP, body]), role="model")
         reply = Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
         reply.parsed = _parse(form, reply)
         return reply

@@ -7,7 +7,6 @@ a deployment may reword them.
 from __future__ import annotations
 
 import json
-from collections import deque
 from collections.abc import Container, Iterable
 from typing import TypeVar
 
@@ -17,7 +16,7 @@ from worker_agent.sdk.runtime import Changes
 
 T = TypeVar("T")
 
-_ADVICE = "roll back and replay the task, and deploy the new version under another name"
+_ADVICE = "roll back, or use ctx.patched"
 
 
 def outline(changes: Changes) -> dict[str, int]:
@@ -32,23 +31,18 @@ def _label(kind: str, name: str) -> str:
 
 
 class Committed:
-    """The outlines that a replay has not passed yet, and the committed changes that it did not make."""
+    """The committed changes that a replay did not make."""
 
     def __init__(self) -> None:
-        self._outlines = deque[dict[str, int]]()
         self._omitted: set[str] = set()
 
-    def load(self, value: str) -> None:
-        """Take the value of the next `commit` entry."""
-        self._outlines.append(json.loads(value))
-
-    def uncommitted(self, changes: Changes) -> Changes:
+    def uncommitted(self, stored_outline: str, changes: Changes) -> Changes:
         """Pass a commit point, and return the changes that it lacks. They belong to the next one.
 
         Raises:
             NonDeterministic: It is unclear which those are.
         """
-        recorded, made = self._outlines.popleft(), outline(changes)
+        recorded, made = json.loads(stored_outline), outline(changes)
         if made == recorded:
             return Changes()
         omitted = {label for label, count in recorded.items() if made.get(label, -1) < count}

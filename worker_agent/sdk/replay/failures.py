@@ -22,10 +22,10 @@ def store_failure(error: BaseException) -> str:
     return json.dumps(_describe(error, PARTS_MAX), ensure_ascii=False)
 
 
-def restore_failure(text: str) -> Exception | None:
+def restore_failure(text: str, step_name: str = "") -> Exception | None:
     """Return a stored exception, as its nearest base class if its own is gone. Return None for a cancellation."""
     if error := _restore(json.loads(text)):
-        vars(error)[_REPLAYED] = True
+        vars(error)[_REPLAYED] = step_name
     return error
 
 
@@ -34,9 +34,22 @@ def is_replayed(error: BaseException) -> bool:
     return _REPLAYED in vars(error)
 
 
+def explain_replayed(error: BaseException) -> None:
+    """Add a note to an error that ends the attempt, if it comes from a failure that no retry can change."""
+    causes = [error]
+    for each in causes:
+        linked = (each.__cause__, each.__context__, *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()))
+        causes += [cause for cause in linked if cause is not None and cause not in causes]
+    if name := next((vars(each)[_REPLAYED] for each in causes if vars(each).get(_REPLAYED)), ""):
+        error.add_note(
+            f"(step {name!r} was not tried again, because a later step has already acted on its failure; "
+            "to retry it, give it retries, or do the cleanup inside that step)"
+        )
+
+
 def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
     message = _message(error)
-    attributes = dict(vars(error))
+    attributes = {name: each for name, each in vars(error).items() if name != _REPLAYED}
     if isinstance(error, OSError):
         attributes |= {name: each for name in ("errno", "strerror", "filename") if (each := getattr(error, name))}
     fields = {

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import inspect
 import json
+import linecache
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
-from types import ModuleType
+from functools import lru_cache, partial
+from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
 from coordinator.features.tasks.payloads import to_plain
+from worker_agent.sdk.replay.journal import Role
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
@@ -28,8 +32,7 @@ class Identity(NamedTuple):
     """Covers the name and all inputs that can be seen."""
     is_opaque: bool = False
     """Whether it has other inputs, so that only the order of calls tells equal ones apart."""
-    is_checked: bool = False
-    """Whether another digest under the same name shows that the handler is not deterministic."""
+    role: Role = "effect"
 
 
 def digest(value: object) -> str:
@@ -63,11 +66,46 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
             return hide(value)
 
     inputs = [name, _name(function), [show(each) for each in args], {key: show(each) for key, each in kwargs.items()}]
-    return Identity(name, digest(inputs), is_opaque, is_checked=True)
+    return Identity(name, digest(inputs), is_opaque)
 
 
 def _name(value: Any) -> str:
-    return str((value if inspect.isroutine(value) or isinstance(value, type) else type(value)).__name__)
+    """Name a function or a value's type. A lambda or local function is told from its neighbours by its source."""
+    name = str((value if inspect.isroutine(value) or isinstance(value, type) else type(value)).__name__)
+    if inspect.isfunction(value) and "<" in getattr(inner := inspect.unwrap(value), "__qualname__", ""):
+        return name + _source(inner.__code__, inner.__code__.co_filename) if inspect.isfunction(inner) else name
+    return name
+
+
+@lru_cache(4096)
+def _source(code: CodeType, path: str) -> str:
+    """Return a digest of a function's source without comments, docstring and layout, or "" if it has no file."""
+    linecache.checkcache(path)
+    nodes = _functions("".join(linecache.getlines(path))).get((code.co_name, code.co_firstlineno))
+    if not nodes:
+        return ""
+    places = [(line, column) for line, _, column, _ in code.co_positions() if line and column]
+
+    def fit(node: Any) -> tuple[int, int, int]:
+        """Tell lambdas on one line apart. Of nested ones that fit equally, the inner one begins later."""
+        start, end = (node.body.lineno, node.body.col_offset), (node.body.end_lineno, node.body.end_col_offset)
+        return sum(start <= each < end for each in places), *start
+
+    node = max(nodes, key=fit) if code.co_name == "<lambda>" else nodes[0]
+    body = node.body[bool(ast.get_docstring(node)) :] if isinstance(node.body, list) else [node.body]
+    return digest([ast.unparse(each) for each in (*node.args.defaults, *body)])
+
+
+@lru_cache(16)
+def _functions(text: str) -> dict[tuple[str, int], list[Any]]:
+    found: dict[tuple[str, int], list[Any]] = {}
+    with suppress(SyntaxError):
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, ast.Lambda):
+                found.setdefault(("<lambda>", node.lineno), []).append(node)
+            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                found[node.name, min(each.lineno for each in (node, *node.decorator_list))] = [node]
+    return found
 
 
 def _hides_inputs(function: Callable[..., Any]) -> bool:

@@ -23,6 +23,8 @@ from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import ResultType
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest
+from worker_agent.sdk.replay.journal import Record
+from worker_agent.sdk.replay.order import settle
 from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.sdk.values import TaskBlobs
 
@@ -31,12 +33,7 @@ GRAPH_RUN_PREFIX = "langgraph run "
 """Begins the name of the step in which a graph runs."""
 GRAPH_STEP_NAME = "langgraph input"
 """A turn that has this step is never interrupted. It could not continue on a thread that another turn has changed."""
-START_GRACE_S = 1.0
-"""How long a handler has to reach its first take, or to replay what followed it.
-
-Before that, it is unknown whether the task can start again or must step aside.
-"""
-REPLAY_POLL_S = 0.05
+POLL_S = 0.02
 
 Function = Callable[[], Any]
 
@@ -68,20 +65,19 @@ class Inbox:
         self._runtime = runtime
         self._replay = replay
         self._decode = decode
-        self._loop = asyncio.get_running_loop()
-        self._grace_until_s = self._loop.time() + START_GRACE_S
+        self.is_starting = True
+        """Until the handler has been called. It stays set for a plain one, whose thread cannot be stopped."""
         self._taking = asyncio.Lock()
         self._known_ids: list[str] = []
         self._taken_at = -1
         """How many commit points preceded the last take."""
         self._holds: set[object] = set()
         """The calls that must end before the attempt may stop."""
-        self._is_replaying = True
-        """Whether its next calls may come from the journal, as far as the takes tell."""
         self._may_restart = True
         """Whether nothing has had an effect since the last take. With another message, it might be repeated."""
         self._has_graph = False
         self._interruption: tuple[str, bool] | None = None
+        self._watcher: asyncio.Task[None] | None = None
         self._stopping: asyncio.Future[None] | None = None
 
     async def take(self, name: str) -> list[PendingMessage]:
@@ -92,9 +88,11 @@ class Inbox:
         self._holds.add(hold := object())
         try:
             async with self._taking:
-                return await self._take(Identity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True))
+                return await self._take(
+                    Identity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True, "bookkeeping")
+                )
         finally:
-            self._release(hold)
+            self._holds.discard(hold)
 
     async def _take(self, identity: Identity) -> list[PendingMessage]:
         replay, restarts = self._replay, self._invocation.restarts
@@ -103,27 +101,25 @@ class Inbox:
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
             # Another branch may not have replayed its take yet.
-            entries = [await replay.loaded(each) for each in list(replay.unused(STEP_NAME))]
-            recorded = (key for each in entries for key in json.loads(each.value)["messages"])
+            texts = [await replay.loaded(each) for each in self._unclaimed_takes()]
+            recorded = (key for each in texts for key in json.loads(each)["messages"])
             known_ids = [*self._known_ids, *(key for key in recorded if key not in recorded_ids)]
             # Older ids have been committed, so they have left the line.
             found = await self._runtime.call(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
             return {"messages": dict(found), "restarts": restarts}
 
         async def fetch() -> dict[str, Any]:
-            self._is_replaying = False
             return revised or await reserve([], room)
 
-        self._is_replaying = True
         # Before a commit point, the messages are this task's for good.
-        if (entry := await replay.peek(identity)) and not replay.reads.is_behind:
-            recorded = json.loads((await replay.loaded(entry)).value)
+        if (entry := replay.peek(identity)) and not replay.is_behind:
+            recorded = json.loads(await replay.loaded(entry))
             ids = list(recorded["messages"])
-            is_reopened = recorded["restarts"] < restarts and all(each is entry for each in replay.unused(STEP_NAME))
+            is_reopened = recorded["restarts"] < restarts and self._unclaimed_takes() == [entry]
             if ids or is_reopened:
                 revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
                 if is_reopened or set(revised["messages"]) != set(ids):
-                    replay.forget(identity)
+                    replay.reopen(entry)
         messages = (await replay.step(identity, fetch, ResultType()))["messages"]
         taken = []
         for message_id, stored in messages.items():
@@ -133,11 +129,14 @@ class Inbox:
         self._known_ids += messages
         self._may_restart = True
         replay.changes.taken += [each.id for each in taken]
-        self._taken_at = replay.reads.passed
+        self._taken_at = replay.commits_passed
         return taken
 
+    def _unclaimed_takes(self) -> list[Record]:
+        return [each for each in self._replay.unclaimed_steps() if each.name.startswith(STEP_NAME)]
+
     @asynccontextmanager
-    async def step(self) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
+    async def step(self, has_effect: bool = True) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
         """Enclose a step, and yield what invokes its function.
 
         An interruption waits while a result is being recorded, and while a plain function runs, because a thread
@@ -146,7 +145,7 @@ class Inbox:
         hold = object()
 
         async def unheld(result: Awaitable[Any]) -> Any:
-            self._release(hold)
+            self._holds.discard(hold)
             return await result
 
         async def run(function: Function) -> Any:
@@ -163,30 +162,24 @@ class Inbox:
 
         try:
             yield run
-            self.note_effect()
+            self._may_restart &= not has_effect
         finally:
-            self._release(hold)
-        await self._let_stop()
+            self._holds.discard(hold)
 
     @asynccontextmanager
     async def uninterrupted(self) -> AsyncIterator[None]:
         """Make an interruption wait for the end of the block."""
-        await self._let_stop()
+        await self._stop_if_due()
         self._holds.add(hold := object())
         try:
             yield
         finally:
-            self._release(hold)
-        await self._let_stop()
+            self._holds.discard(hold)
 
     async def begin_graph(self) -> None:
         """Let the turn run to its end from here. See GRAPH_STEP_NAME."""
-        await self._let_stop()
+        await self._stop_if_due()
         self._has_graph = True
-
-    async def _let_stop(self) -> None:
-        while self._stopping and not self._stopping.done():
-            await asyncio.wait([self._stopping])
 
     def note_effect(self) -> None:
         """Make an interruption step aside instead of starting again, until the next take."""
@@ -194,40 +187,29 @@ class Inbox:
 
     def interrupt(self, message_id: str, may_take: bool) -> None:
         """Stop the attempt for a newer message as soon as that is safe, unless it takes the message first."""
-        self._interruption = message_id, may_take
-        self._stop_if_due()
-        self._loop.call_at(self._grace_until_s, self._end_grace)
+        self._interruption, self._replay.before_action = (message_id, may_take), self._stop_if_due
+        self._watcher = self._watcher or asyncio.create_task(self._watch())
 
-    def _end_grace(self) -> None:
-        self._grace_until_s = 0  # A timer can fire a little early.
-        if self._replay.reads.is_behind and not self._replay.is_closed:
-            self._loop.call_later(REPLAY_POLL_S, self._end_grace)
-        self._stop_if_due()
+    async def _watch(self) -> None:
+        """Stop a handler in a step, a wait or its own code. One that is between two calls may yet take the message."""
+        replay, order = self._replay, self._replay.order
+        while self._interruption and not replay.is_closed:
+            returned = order.returned
+            await settle()
+            if replay.waits.is_occupied or not (self.is_starting or order.open_calls or returned != order.returned):
+                await self._stop_if_due()
+            await asyncio.sleep(POLL_S)
+        self._watcher = None
 
-    def _release(self, hold: object) -> None:
-        self._holds.discard(hold)
-        self._stop_if_due()
-
-    def _stop_if_due(self) -> None:
-        if self._interruption is None or self._holds or self._stopping or self._replay.reads.is_behind:
-            return
-        (message_id, may_take), has_taken = self._interruption, self._taken_at == self._replay.reads.passed
-        is_starting = may_take and self._is_replaying and self._loop.time() < self._grace_until_s
-        if message_id not in self._known_ids and not is_starting:
-            request = StopForMessage(message_id, steps_aside=not (has_taken and may_take and self._may_restart))
-            self._stopping = asyncio.ensure_future(self._stop(request))
-            # The attempt's end also fails this call.
-            self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
-
-    async def _stop(self, request: StopForMessage) -> None:
-        if self._invocation.attempt > 1:
-            await self._replay.load()
-        if self._has_graph or any(self._replay.unused(GRAPH_STEP_NAME)):
-            _log.warning("message %s waits for this turn, because a graph cannot be interrupted", request.message_id)
-            return
-        if request.steps_aside:
-            await self._replay.pin_finished(self._invocation.attempt)
-            if self._holds:  # A call has begun meanwhile. Its end tries again.
-                self._stopping = None
-                return
-        await self._runtime.call(request)
+    async def _stop_if_due(self) -> None:
+        if self._interruption and not self._holds and not self._replay.order.is_replaying:
+            (message_id, may_take), self._interruption = self._interruption, None
+            if self._has_graph:
+                _log.warning("message %s waits for this turn, because a graph cannot be interrupted", message_id)
+            elif message_id not in self._known_ids:
+                may_restart = self._taken_at == self._replay.commits_passed and may_take and self._may_restart
+                self._stopping = asyncio.ensure_future(self._runtime.call(StopForMessage(message_id, not may_restart)))
+                # The attempt's end also fails this call.
+                self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
+        if self._stopping:
+            await asyncio.wait([self._stopping])

@@ -11,7 +11,6 @@ from collections import defaultdict, deque
 from typing import Any
 
 from worker_agent.sdk.runtime import (
-    Append,
     CheckSubmission,
     Commit,
     ListBlobs,
@@ -51,9 +50,6 @@ class InputRecorder:
                 self._answers.append((question(request), answer))
         elif isinstance(request, Commit):  # The journal has the answers so far.
             self._answers, self._chars = [], 0
-        elif isinstance(request, Append) and any(each.kind == "pin" for each in request.entries):
-            # Likewise, except for long ranges of a log, of which it has only a digest.
-            self._answers = [each for each in self._answers if each[0][0] == "ReadLog" and each[0][3] is None]
 
     def encode(self) -> str:
         """Return one line of JSON per answer, within `INPUT_BYTES_MAX`."""

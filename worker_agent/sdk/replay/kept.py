@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from coordinator.common.model.errors import PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.blobs.reference import NAME_PREFIX, ROW_INLINE_BYTES_MAX, parse_reference
-from worker_agent.sdk.replay.reads import key_of
 
 SHARE = 4
 """A task may keep one part in this many of `blobs.user_bytes_max`."""
@@ -37,8 +36,8 @@ class KeptValues:
 
     def add_segment(self, answers: Mapping[str, str | None], writes: Mapping[str, str | None]) -> None:
         """Count the values that were replaced up to a commit point."""
-        for question, text in answers.items():
-            if not (key := key_of(question)).startswith(SYSTEM_PREFIX) or key.startswith(NAME_PREFIX):
+        for key, text in answers.items():
+            if not key.startswith(SYSTEM_PREFIX) or key.startswith(NAME_PREFIX):
                 self._replace(key, text or "", is_read=True)
         for key, text in writes.items():
             self._replace(key, text or "", is_read=False)

@@ -1,4 +1,12 @@
-"""Return recorded calls in the order in which they first ended, because concurrent branches can observe it."""
+"""Return calls to the handler one at a time, so that a replay can repeat what concurrent branches have observed.
+
+1. A call returns after all that were recorded before it, and `TURNS` turns of the event loop after the last of them.
+2. In a replay, it also waits until the handler has claimed every call that had begun by then. Otherwise the winner of
+   a race could cancel a branch before that has reached its call.
+3. A call without an entry waits until all entries have been returned.
+
+The timer only reports that the handler is blocked while an entry is unclaimed.
+"""
 
 from __future__ import annotations
 
@@ -6,49 +14,169 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 
-GRACE_S = 0.1
-"""How long later calls wait for one that this attempt has not made. It may never make it."""
+from worker_agent.sdk.replay.branches import Branches
+from worker_agent.sdk.replay.journal import Record
+
+TURNS = 16
+"""Enough for a result to pass through a few levels of `gather`, `wait` or queues."""
 
 
-class CompletionOrder:
-    """The recorded calls of one scope, identified by their places in the journal."""
+async def settle() -> None:
+    """Let the handler's branches react to what has just happened."""
+    for _ in range(TURNS):
+        await asyncio.sleep(0)
 
-    def __init__(self, numbers: Iterable[float]) -> None:
-        self._pending: OrderedDict[float, asyncio.Event | None] = OrderedDict.fromkeys(sorted(numbers))
-        """A call has an event while it waits."""
+
+class Order:
+    """The ordered calls of one attempt that have not returned yet."""
+
+    def __init__(
+        self, branches: Branches, on_commit: Callable[[Record], None], on_stuck: Callable[[Record, str], None]
+    ) -> None:
+        """`on_commit` passes a recorded commit point. `on_stuck` gets an unclaimed entry, and what was done instead."""
+        self.returned = 0
+        """The number of the last call that has returned."""
+        self.open_calls = 0
+        self.patience_s = 0.0
+        self._branches = branches
+        self._on_commit = on_commit
+        self._on_stuck = on_stuck
+        self._loop = asyncio.get_running_loop()
+        self._queue: OrderedDict[Record, asyncio.Future[None] | bool] = OrderedDict()
+        """A call has a future while it waits for its turn. Otherwise the value says whether it may pass."""
+        self._unclaimed: OrderedDict[Record, None] = OrderedDict()
+        """In the order in which they began."""
+        self._last_loaded = 0
+        self._new_calls: dict[asyncio.Future[None], str] = {}
         self._waiting = 0
+        self._is_settling = False
         self._timer: asyncio.TimerHandle | None = None
 
-    async def wait(self, number: float, load: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Wait until the earlier calls have returned. Then await `load`, for which the later calls wait too."""
+    def load(self, records: Iterable[Record], last_number: int) -> None:
+        """Take the entries of earlier attempts. The commit point of a wait needs no claim, as it follows its start."""
+        self._queue.update((each, each.kind == "commit" and not each.name) for each in records if each.is_ordered)
+        unclaimed = (each for each, may_pass in self._queue.items() if not may_pass)
+        self._unclaimed.update(dict.fromkeys(sorted(unclaimed, key=lambda each: each.began)))
+        self._last_loaded = last_number
+        self._advance()
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether any entry of an earlier attempt has not been returned."""
+        return bool(self._queue) and next(iter(self._queue)).number <= self._last_loaded
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the handler has reacted to every call that has ended."""
+        return not self._queue and not self._is_settling
+
+    def add(self, record: Record) -> None:
+        """Take a call that has just ended. Follow it with `turn` if it is ordered."""
+        if record.is_ordered:
+            self._queue[record] = False
+        elif not self.is_replaying:
+            self.returned = record.number
+
+    def release(self, records: Iterable[Record]) -> None:
+        """Take unclaimed entries out of the order."""
+        for record in records:
+            record.is_ordered = False
+            self._queue.pop(record, None)
+            self._unclaimed.pop(record, None)
+        self._advance()
+
+    async def turn(self, record: Record, prepare: Awaitable[object] | None = None) -> None:
+        """Claim a call, await what it needs before it can return, and then wait for its turn."""
+        self._unclaimed.pop(record, None)
         try:
-            if number in self._pending and number != next(iter(self._pending)):
-                turn = self._pending[number] = asyncio.Event()
-                self._waiting += 1
-                self._timer = self._timer or asyncio.get_running_loop().call_later(GRACE_S, self._skip_missing)
-                try:
-                    await turn.wait()
-                finally:
-                    self._waiting -= 1
-            if load:
-                if number in self._pending:
-                    self._pending[number] = asyncio.Event()  # It is not missing.
-                await load()
+            if prepare:
+                await prepare
+            if record not in self._queue:
+                return
+            if len(self._queue) == 1 and not self._is_settling and record.number > self._last_loaded:
+                self._pass(record)
+                return
+            future = self._queue[record] = self._loop.create_future()
+            self._waiting += 1
+            try:
+                self._advance()
+                await self._branches.block(future)
+            finally:
+                self._waiting -= 1
         finally:
-            self._pending.pop(number, None)
-            self._advance()
+            if record in self._queue:  # Its caller was cancelled.
+                self._queue[record] = True
+                self._advance()
+
+    async def catch_up(self, action: str) -> None:
+        """Wait until the replay is over. `action` says what the handler does, as in "calls step 'send'"."""
+        if self.is_replaying or self._new_calls:
+            self._new_calls[future := self._loop.create_future()] = action
+            try:
+                self._advance()
+                await self._branches.block(future)
+            finally:
+                del self._new_calls[future]
+
+    def allow(self, duration_s: float) -> None:
+        """Add to the patience."""
+        self.patience_s += duration_s
+        self.close()
 
     def _advance(self) -> None:
+        if self._is_settling:
+            return
+        if self._queue:
+            head, state = next(iter(self._queue.items()))
+            if self._unclaimed and (missing := next(iter(self._unclaimed))).began < head.number:
+                if not self._timer and (self._waiting or self._new_calls):
+                    self._timer = self._loop.call_later(self.patience_s, self._expire, missing)
+                return
+            if state is not False:
+                self._pass(head)
+                if state is not True and not state.done():
+                    state.set_result(None)
+                return
+        if not self.is_replaying:
+            self.returned = max(self.returned, self._last_loaded)
+            for future in self._new_calls:
+                if not future.done():
+                    future.set_result(None)
+
+    def _pass(self, record: Record) -> None:
+        del self._queue[record]
+        self.returned = max(self.returned, record.number)
+        self.close()
+        if (is_replayed := record.number <= self._last_loaded) and record.kind == "commit":
+            self._on_commit(record)
+        if is_replayed or self._queue or self.open_calls > 1:  # A lone call has nothing to overtake.
+            self._is_settling = True
+            self._settle(TURNS)
+
+    def _settle(self, turns: int) -> None:
+        if turns:
+            self._loop.call_soon(self._settle, turns - 1)
+        else:
+            self._is_settling = False
+            self._advance()
+
+    def _expire(self, missing: Record) -> None:
+        self._timer = None
+        if missing in self._unclaimed and (self._waiting or self._new_calls):
+            self._on_stuck(missing, self.difference())
+        else:
+            self._advance()
+
+    def difference(self) -> str:
+        """Say what the handler does instead of claiming the next entry."""
+        return next(iter(self._new_calls.values()), "goes on to a later call")
+
+    def first_missing(self) -> Record | None:
+        """Return the entry that blocked calls are waiting for, if any."""
+        return next(iter(self._unclaimed), None) if self._waiting or self._new_calls else None
+
+    def close(self) -> None:
+        """Stop the timer."""
         if self._timer:
             self._timer.cancel()
             self._timer = None
-        if self._waiting:
-            if turn := next(iter(self._pending.values())):
-                turn.set()
-            else:
-                self._timer = asyncio.get_running_loop().call_later(GRACE_S, self._skip_missing)
-
-    def _skip_missing(self) -> None:
-        while self._waiting and next(iter(self._pending.values())) is None:
-            self._pending.popitem(last=False)
-        self._advance()

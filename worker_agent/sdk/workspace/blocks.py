@@ -89,7 +89,7 @@ class Blocks:
             return
         replay.refuse_in_step("opens ctx.workspace", "open it around the step")
         self._blocks += 1
-        question = f" {WORKSPACE_KEY}/{self._blocks}"
+        label = f"workspace {self._blocks}"
         with replay.waits.hold():
             async with self._turns, self._borrow(is_path, hosts) as session:
                 self._session = session
@@ -106,7 +106,7 @@ class Blocks:
                     self._session = None
                 await to_end(session.programs.close())
                 replay.check()
-                await self._write(session, question)
+                await self._write(session, label)
 
     @asynccontextmanager
     async def _borrow(self, is_path: bool, hosts: list[HostRule] | None) -> AsyncIterator[_Session]:
@@ -138,17 +138,16 @@ class Blocks:
             finally:
                 await to_end(_give_back(copies, copy, session))
 
-    async def _write(self, session: _Session, question: str) -> None:
+    async def _write(self, session: _Session, label: str) -> None:
         replay = self._replay
-        recorded = await replay.recall(question, _nothing)
-        if replay.reads.is_behind and recorded:  # This block was committed before a wait.
+        if replay.is_behind and (recorded := await replay.recall(label)):  # This block was committed before a wait.
             root, replaced_bytes = json.loads(recorded)
         else:
             base, new = session.base, await session.finish()
             root = None if new is base else new.root
             replaced_bytes = sum(pack.size_bytes for name, pack in base.packs.items() if name not in new.packs)
-            replay.reads.set(question, json.dumps([root, replaced_bytes]))
-        replay.keep_for_replays(replaced_bytes)
+            replay.copies[label] = json.dumps([root, replaced_bytes])
+        replay.kept.add_bytes(replaced_bytes)
         if root is not None:
             add_write(replay.changes, WORKSPACE_KEY, root)
 
@@ -273,7 +272,3 @@ async def _give_back(copies: Copies, copy: Copy, session: _Session | None) -> No
         listing = await session.close() if session else None
     finally:
         copies.take_back(copy, listing)
-
-
-async def _nothing() -> None:
-    return None

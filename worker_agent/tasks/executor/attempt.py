@@ -77,7 +77,7 @@ from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.lines import LineLimiter
-from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
 from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
@@ -90,6 +90,8 @@ RELEASE_DELAY_S = 1.0
 """Delay before a task is tried again after this instance could not start it."""
 PROGRESS_REPORT_S = 5.0
 """Progress is reported at most this often, so a short task sends no report."""
+PATIENCE_S = 3.0
+"""See `Invocation.patience_s`. It doubles with each pause, up to the task's timeout."""
 _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
 
 _log = logging.getLogger(__name__)
@@ -153,7 +155,7 @@ class Attempt:
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
 
     def leave(self) -> None:
-        """Suspend at the next opportunity instead of waiting in memory."""
+        """Start no new step and wait no longer in memory. The task is released once its steps have finished."""
         self.pause.leave()
 
     def _on_notice(self, notice: AttemptNotice) -> None:
@@ -348,7 +350,20 @@ class Attempt:
             self._services.holder.set_has_slot(self._held, not self.is_waiting)
 
     def _time_out(self) -> None:
-        self.stop(task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, f"timed out after {self._assignment.timeout_s:g} s")
+        self._calls.add(call := asyncio.create_task(self._stop_unless_steps_have_time()))
+        call.add_done_callback(self._calls.discard)
+
+    async def _stop_unless_steps_have_time(self) -> None:
+        assignment, left_s, step = self._assignment, 0.0, ""
+        if self._process and not 0 < assignment.deadline_unix_ms <= self._clock.wall_ms() + DEADLINE_SLACK_MS:
+            left_s, step = await self._process.out_of_time(self)
+        if left_s:
+            self._limit.update(self.pause.is_idle, renews=True, extra_s=left_s)
+            return
+        reason = f"timed out after {assignment.timeout_s:g} s"
+        if step:
+            reason += f" in step {step!r}, which is not started again; give the step a timeout_s or retries"
+        self._stop_with(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, error=reason, is_final=bool(step)))
 
     def _cancel_calls(self) -> None:
         for call in self._calls:
@@ -413,12 +428,12 @@ class Attempt:
                 if stored := link.append(request):
                     await stored
                 may_start = link.is_confirmed and not self._may_be_full and self._stopped is None
-                return request.respond(self._clock.wall_ms() if may_start else None)
+                return request.respond(self._clock.wall_ms() if may_start and not self.pause.must_leave else None)
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()
                 await link.confirm()
-                return request.respond(self._clock.wall_ms())
+                return request.respond(0 if self.pause.must_leave else self._clock.wall_ms())
             case Now():
                 return request.respond(self._clock.wall_ms() + 1)  # Rounded up, so that no wait is short.
             case Commit(changes, entries):
@@ -458,6 +473,8 @@ class Attempt:
 
     async def _wait(self, request: Wait) -> Wakeup:
         stay_s = resident_s(request, self.link.steps, len(self._services.idle_attempts))
+        if request.since_unix_ms and not request.children:  # Steps in the background must not keep it in memory.
+            stay_s -= max(0, self._clock.wall_ms() - request.since_unix_ms) / 1000
         if request.activity == "running" or request.children:  # A wait for a child has its own release.
             return await self.pause.wait(request, stay_s)
         return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
@@ -504,6 +521,7 @@ def invocation_of(assignment: dispatch_pb2.TaskAssignment) -> Invocation:
         assignment.user_key.hex(),
         not assignment.isolate,
         model.CLASSES[assignment.priority].name,
+        PATIENCE_S * 2 ** min(assignment.pauses, 10),
     )
 
 

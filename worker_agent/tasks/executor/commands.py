@@ -25,8 +25,6 @@ class HandlerResult:
     error: str = ""
     retry_after_s: float = 0
     throttle: dispatch_pb2.ThrottleScope.ValueType = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
-    unused_steps: tuple[str, ...] = ()
-    """Names of recorded steps that the attempt did not ask for."""
     isolate: bool = False
     started_s: float = 0
     """Not part of the result: the host's monotonic time at which the handler was called, or 0."""
@@ -77,6 +75,13 @@ class Run(Request[tuple[RunResult, bool]]):
 @dataclass(frozen=True)
 class Cancel(Request[None]):
     """Cancel an attempt. If it has ended, mark the end of its log."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class OutOfTime(Request[tuple[float, str]]):
+    """See `Replay.out_of_time`."""
 
     number: int
 
@@ -174,6 +179,7 @@ Command: TypeAlias = (
     | Start
     | Run
     | Cancel
+    | OutOfTime
     | AnnounceMessage
     | ForgetUser
     | CollectMetrics

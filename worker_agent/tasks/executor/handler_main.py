@@ -22,7 +22,6 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, assert_never
-from weakref import WeakSet
 
 if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
@@ -34,10 +33,11 @@ from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.errors import (
     NeedsOwnProcess,
+    NonDeterministic,
     Outage,
     PermanentError,
+    Released,
     RetryAfter,
-    StateChanged,
     Suspended,
     Throttled,
 )
@@ -47,7 +47,6 @@ from worker_agent.sdk.loader import format_traceback, load_app, locate_error, sk
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.metering.attribution import PROCESS
 from worker_agent.sdk.outages import classify
-from worker_agent.sdk.replay import branches
 from worker_agent.sdk.replay.failures import is_replayed
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
@@ -69,6 +68,7 @@ from worker_agent.tasks.executor.commands import (
     HandlerResult,
     ListWebhooks,
     Load,
+    OutOfTime,
     Ping,
     RouteWebhook,
     Run,
@@ -144,6 +144,8 @@ class _Service:
             case Cancel(number):
                 self._cancel(number)
                 return command.respond(None)
+            case OutOfTime(number):
+                return command.respond(self._runner.out_of_time(self._running.get(number, [None])[0]))
             case AnnounceMessage(task_id, attempt, message_id, may_take):
                 self._runner.interrupt(task_id, attempt, message_id, may_take)
                 return command.respond(None)
@@ -200,7 +202,6 @@ class _Service:
         assert task is not None
         self._running[number] = task, log
         current_logs.set((log,))
-        branches.started_tasks.set(WeakSet())
         try:
             result, changes = await self._run(number, invocation, log)
             return (replace(result, started_s=self._starts.pop(number, 0)), changes), log.is_used
@@ -221,9 +222,12 @@ class _Service:
             self._starts[number] = time.monotonic()
 
         try:
-            result, changes, unused = await self._runner.run(invocation, _RemoteRuntime(self.channel, number), on_start)
-        except StateChanged as error:
+            result, changes = await self._runner.run(invocation, _RemoteRuntime(self.channel, number), on_start)
+        except Released as error:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=_valid_unicode(str(error))), Changes()
+        except NonDeterministic as error:
+            reason = _valid_unicode(str(error)[:ERROR_CHARS_MAX])
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_PAUSED, error=reason), Changes()
         except NeedsOwnProcess as error:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=str(error), isolate=True), Changes()
         except Suspended:
@@ -249,7 +253,7 @@ class _Service:
                 retry_after_s=_retry_after_s(error),
                 throttle=throttle,
             ), Changes()
-        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, unused_steps=tuple(unused)), changes
+        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result), changes
 
     def _cancel(self, number: int) -> None:
         if number in self._running:
@@ -328,7 +332,6 @@ def _new_loop() -> asyncio.AbstractEventLoop:
         loop = asyncio.new_event_loop()
     else:
         loop = new_event_loop()
-    loop.set_task_factory(branches.create_task)
     loop.set_default_executor(ThreadPoolExecutor(THREADS_MAX, "asyncio"))
     return loop
 

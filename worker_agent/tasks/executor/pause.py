@@ -38,7 +38,7 @@ def resident_s(request: Wait, entries: int, idle_attempts: int) -> float:
 
 
 class TimeLimit:
-    """Limits an attempt's running time between commit points. The task's deadline holds even while it is idle."""
+    """Limits an attempt's running time since its last finished step or commit point. The deadline always holds."""
 
     def __init__(self, assignment: TaskAssignment, clock: Clock, on_expiry: Callable[[], None]) -> None:
         self._assignment = assignment
@@ -55,7 +55,7 @@ class TimeLimit:
         self._running_since_s = self._loop.time()
         self._timer = self._loop.call_later(self._left_s, self._on_expiry)
 
-    def update(self, is_idle: bool, *, renews: bool = False) -> None:
+    def update(self, is_idle: bool, *, renews: bool = False, extra_s: float = 0) -> None:
         """Pause or continue, with the whole limit again if it `renews`."""
         if self._timer is None:
             return
@@ -64,7 +64,7 @@ class TimeLimit:
         if self._running_since_s is not None:
             self._left_s -= now_s - self._running_since_s
         if renews:
-            self._left_s = self._assignment.timeout_s
+            self._left_s = self._assignment.timeout_s + extra_s
         self._running_since_s = None if is_idle else now_s
         deadline_ms = self._assignment.deadline_unix_ms or 10**14
         delay_s = min(math.inf if is_idle else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
@@ -96,11 +96,11 @@ class Pause:
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
         self._changed = asyncio.Event()
-        self._has_progressed = self._must_yield = self._must_leave = False
+        self._has_progressed = self._must_yield = self.must_leave = False
 
     @property
     def is_idle(self) -> bool:
-        """Whether all branches of the handler are blocked."""
+        """Whether the handler waits, and has no step in flight."""
         return self._request is not None and self._request.activity != "running"
 
     def current_wait(self) -> WakeCondition | None:
@@ -116,7 +116,7 @@ class Pause:
 
     def leave(self) -> None:
         """Suspend as soon as possible, because its worker or process is going away."""
-        self._must_leave = True
+        self.must_leave = True
         self._wake()
 
     def drop_signals(self, ids: Iterable[str]) -> list[str]:
@@ -151,7 +151,7 @@ class Pause:
     def _outcome(self, request: Wait, stay_s: float) -> Wakeup | None:
         now_ms = self._clock.wall_ms()
         is_committed = request.activity == "committed"
-        if is_committed and self._has_progressed and (self._must_yield or self._must_leave):
+        if is_committed and self._has_progressed and (self._must_yield or self.must_leave):
             return Wakeup(now_ms, [], must_suspend=True)  # Even if it could go on, or a busy loop would never yield.
         oldest = {each.name: each for each in reversed(self._signals.values()) if each.name in request.signals}
         if oldest or 0 < request.until_unix_ms <= now_ms:
@@ -159,7 +159,7 @@ class Pause:
         if stay_s == math.inf:
             return None
         is_long_sleep = not request.signals and not request.children and request.until_unix_ms > now_ms + 1000 * stay_s
-        if stay_s <= 0 or is_long_sleep or self._must_leave or (is_committed and self._must_yield):
+        if stay_s <= 0 or is_long_sleep or self.must_leave or (is_committed and self._must_yield):
             return Wakeup(now_ms, [], must_suspend=True)
         return None
 

@@ -43,6 +43,7 @@ from worker_agent.tasks.executor.commands import (
     CollectMetrics,
     ListWebhooks,
     Load,
+    OutOfTime,
     Ping,
     Run,
     RunResult,
@@ -242,6 +243,15 @@ class HandlerProcess:
             del self.attempts[number], self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
+
+    async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]:
+        """Return `Replay.out_of_time`, or nothing if the process does not answer."""
+        for number, each in self.attempts.items():
+            if each is attempt:
+                with contextlib.suppress(ChannelClosed, TimeoutError):
+                    return await asyncio.wait_for(self.call(OutOfTime(number)), CANCEL_GRACE_S)
+                break
+        return 0, ""
 
     async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> None:
         ack = self.call(Cancel(number))

@@ -155,7 +155,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             page = await self._router.read_journal(request.id, request.log, request.after)
         if request.credential.WhichOneof("kind") or ((peer := caller_of(context)) and peer.role not in STATE_CONTENTS):
             for entry in page.entries:
-                if entry.kind in ("inputs", "value"):  # Copies of state, which this caller may not read.
+                if entry.kind in ("inputs", "read", "value"):  # Copies of state, which this caller may not read.
                     entry.value = ""
         return page
 

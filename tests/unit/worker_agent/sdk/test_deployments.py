@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Any
 
 import pytest
 
 from coordinator.common.model.errors import TaskFailed
 from worker_agent import App, Context
-from worker_agent.sdk.logs import AttemptLog
 from worker_agent.sdk.testing import AppTester
 
 Part = Callable[[Context], Awaitable[Any]]
@@ -71,7 +69,6 @@ async def everything(ctx: Context) -> None:
     await count(ctx)
     await ctx.blobs.put("receipt", b"paid")
     await ctx.schedule("remind", "note", every_s=9_999)
-    await ctx.submit("note", delay_s=9_999)
 
 
 @pytest.mark.parametrize("old_after", [nothing, everything], ids=["added", "moved"])
@@ -80,7 +77,6 @@ async def test_changes_that_are_new_before_the_wait_commit_once(old_after: Part)
     tester, _ = await deploy((nothing, old_after), (everything, nothing))
     assert tester.state["ann"] == {"history": ["a", "b"], "orders": ["o1"], "count": 1}
     assert (tester.blobs["ann"], list(tester.schedules("ann"))) == ({"receipt": b"paid"}, ["remind"])
-    assert len(tester.children) == 1
 
 
 async def test_a_removed_change_stays_committed() -> None:
@@ -99,36 +95,34 @@ async def test_a_removed_change_stays_committed() -> None:
         (draw, draw_twice, nothing),
     ],
 )
-async def test_an_unclear_change_fails_the_task(old: Part, before: Part, after: Part) -> None:
+async def test_an_unclear_change_pauses_the_task(old: Part, before: Part, after: Part) -> None:
     """It could be the committed one, or a new one."""
     with pytest.raises(TaskFailed, match="NonDeterministic"):
         await deploy((old, nothing), (before, after))
 
 
-async def test_a_longer_tail_ends_where_the_log_did() -> None:
-    """It shows nothing that was appended later."""
+async def test_reads_may_be_added_and_removed() -> None:
+    """They have no effect, and a read after the wait never gets an answer from before it."""
 
-    def read(n: int) -> Part:
-        async def part(ctx: Context) -> Any:
-            seen = await ctx.state.tail("history", n)
-            await ctx.state.append("history", "later")
-            return seen
+    async def read(ctx: Context) -> Any:
+        return await ctx.state.get("count"), await ctx.state.tail("history", 1)
 
-        return part
+    async def other_read(ctx: Context) -> Any:
+        return await ctx.state.tail("history", 5)
 
-    _, seen = await deploy((read(1), nothing), (read(5), nothing))
+    _, seen = await deploy((read, nothing), (other_read, count))
     assert seen == ["a", "b"]
 
 
-async def test_a_new_step_before_the_wait_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replay is silent, except for a step that really runs."""
-    lines: list[str] = []
-    log = AttemptLog(lines.append)
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_patch_is_skipped_by_the_tasks_that_have_passed_it(is_old: bool) -> None:
+    """The answer stays the same after the wait, and in later replays."""
+    answers = []
 
-    async def pay(ctx: Context) -> None:
-        await ctx.step("pay", log.write, "paying\n")
-        log.write("replayed\n")
+    async def patched(ctx: Context) -> None:
+        answers.append(answer := await ctx.patched("draw"))
+        if answer:
+            await ctx.uuid()
 
-    monkeypatch.setattr("worker_agent.sdk.replay.calls.current_logs", ContextVar("logs", default=(log,)))
-    await deploy((nothing, nothing), (pay, nothing))
-    assert lines == ["paying"]
+    await deploy((nothing if is_old else patched, patched), (patched, patched))
+    assert set(answers) == {not is_old}

@@ -11,7 +11,6 @@ import pytest
 from coordinator.common.model.errors import InvalidArguments
 from worker_agent import App, Context, Throttled
 from worker_agent.sdk.errors import StaleRead
-from worker_agent.sdk.replay.calls import CONFLICTS_MAX
 from worker_agent.sdk.testing import AppTester
 
 
@@ -80,8 +79,8 @@ async def test_a_conflict_with_a_child_loses_no_write_and_keeps_the_child() -> N
     assert (tester.state["ann"]["count"], assistant.sent) == (11, ["draft 1"])
 
 
-@pytest.mark.parametrize(("serial", "emails"), [(True, 1), (False, CONFLICTS_MAX)])
-async def test_a_child_that_changes_its_own_arguments_fails_the_parent(serial: bool, emails: int) -> None:
+@pytest.mark.parametrize("serial", [True, False])
+async def test_a_child_that_changes_its_own_arguments_fails_the_parent(serial: bool) -> None:
     """Every run would start another child."""
     assistant = Assistant()
 
@@ -93,7 +92,7 @@ async def test_a_child_that_changes_its_own_arguments_fails_the_parent(serial: b
 
     with pytest.raises(StaleRead, match="'count'"):
         await AppTester(assistant.app).run("chat", user="ann")
-    assert len(assistant.sent) == emails
+    assert len(assistant.sent) == 1
 
 
 @pytest.mark.parametrize("takes", [False, True])

@@ -147,40 +147,37 @@ async def test_a_failure_that_ends_the_attempt_is_tried_again_and_its_output_ret
     assert [each.value for each in journal(tester, "t", "outputs")].count('"first 1"') == 1
 
 
-@pytest.mark.parametrize("goes_on", [False, True])
-async def test_a_branchs_failure_is_recorded_only_if_the_handler_goes_on_with_it(goes_on: bool) -> None:
+@pytest.mark.parametrize("then", ["nothing", "a time", "a step"])
+async def test_a_failure_is_forgotten_unless_a_later_step_has_succeeded(then: str) -> None:
+    """A step that was already running beside it does not count."""
+
     async def handler(ctx: Context) -> Any:
         async def flaky() -> None:
             crash_once(ctx)
 
-        async def sibling() -> None:
-            for _ in range(3):
-                await ctx.step("sibling", asyncio.sleep, 0)
-
-        outcome, _ = await asyncio.gather(ctx.step("flaky", flaky), sibling(), return_exceptions=True)
-        if goes_on:
-            await asyncio.gather(ctx.step("report", lambda: repr(outcome)))
+        slow = ctx.step("sibling", asyncio.sleep, 0.01)
+        outcome, _ = await asyncio.gather(ctx.step("flaky", flaky), slow, return_exceptions=True)
+        if outcome and then != "nothing":
+            await (ctx.now() if then == "a time" else ctx.step("report", str, repr(outcome)))
         crash_once(ctx)
         return isinstance(outcome, Crash)
 
-    assert await retried(serve(handler)) == goes_on
+    assert await retried(serve(handler)) == (then == "a step")
 
 
-async def test_a_step_runs_again_on_changed_state() -> None:
-    async def handler(ctx: Context) -> str:
-        reply = await ctx.step("ask", str.upper, await ctx.state.get("history", "nothing"))
-        await ctx.emit(reply)
-        tester.state["ann"].clear()
+async def test_a_retry_sees_what_its_steps_rest_on_and_reads_the_rest_again() -> None:
+    async def handler(ctx: Context) -> list[str]:
+        seen = [await ctx.step("ask", str.upper, await ctx.state.get("a")), await ctx.state.get("b")]
+        tester.state["ann"].update(a="new", b="new")
         crash_once(ctx)
-        return reply
+        return seen
 
     tester = serve(handler)
-    tester.state["ann"]["history"] = "secret"
-    assert await retried(tester) == "NOTHING"
-    assert (tester.output, tester.unused_steps) == (["NOTHING"], ["ask"])
+    tester.state["ann"].update(a="old", b="old")
+    assert await retried(tester) == ["OLD", "new"]
 
 
-async def test_other_arguments_on_the_same_state_fail_the_task_even_if_caught() -> None:
+async def test_other_arguments_on_the_same_state_pause_the_task_even_if_caught() -> None:
     async def handler(ctx: Context) -> None:
         with contextlib.suppress(Exception):
             await ctx.step("pay", str, secrets.token_hex())
@@ -397,8 +394,8 @@ async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
             if delay == "yielding":
                 await asyncio.sleep(0)
 
-    monkeypatch.setattr("worker_agent.sdk.replay.calls.APPEND_REPLY_S_MAX", 0 if delay == "reply" else 1e9)
-    monkeypatch.setattr("worker_agent.sdk.replay.calls.LEASE_CHECK_S", 0 if delay == "computing" else 1e9)
+    monkeypatch.setattr("worker_agent.sdk.replay.writer.APPEND_REPLY_S_MAX", 0 if delay == "reply" else 1e9)
+    monkeypatch.setattr("worker_agent.sdk.replay.writer.LEASE_CHECK_S", 0 if delay == "computing" else 1e9)
     monkeypatch.setattr(MemoryAttempt, "_serve", like_a_worker)
     await run(serve(handler))
     assert len(checks) == expected

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
@@ -89,68 +89,87 @@ async def test_a_blocking_handler_waits_and_cannot_swallow_its_suspension() -> N
     assert tester.state["ann"] == {"count": 1, "late": 1}
 
 
-async def with_gather(*branches: Awaitable[Any]) -> None:
-    await asyncio.gather(*branches)
+@pytest.mark.parametrize("wait", [lambda ctx: ctx.sleep(1), lambda ctx: ctx.wait_for("x"), lambda ctx: ctx.commit()])
+async def test_a_wait_in_another_asyncio_task_is_refused(wait: Callable[[Context], Any]) -> None:
+    async def work(ctx: Context) -> None:
+        await asyncio.gather(wait(ctx), return_exceptions=True)
+
+    with pytest.raises(InvalidRequest, match=r"use ctx\.select"):
+        await make_tester(work).run("work")
 
 
-async def with_wait(*branches: Any) -> None:
-    await asyncio.wait([asyncio.create_task(each) for each in branches])
+async def test_a_background_loop_prevents_no_commit_and_ends_with_the_suspension() -> None:
+    loops: list[asyncio.Task[None]] = []
+
+    async def work(ctx: Context) -> None:
+        async def report() -> None:
+            while True:
+                ctx.log.info("still here")
+                await asyncio.sleep(0.001)
+
+        loops.append(asyncio.create_task(report()))
+        await add(ctx)
+        await ctx.wait_for("x")
+
+    tester = make_tester(work)
+    await tester.start("work", user="ann")
+    assert tester.state["ann"] == {"count": 1}
+    await asyncio.wait(loops)
 
 
-async def with_group(*branches: Any) -> None:
-    async with asyncio.TaskGroup() as group:
-        for each in branches:
-            group.create_task(each)
+async def test_a_commit_point_waits_for_the_steps_in_flight() -> None:
+    """The branch's write commits once, with it."""
 
+    async def work(ctx: Context) -> int:
+        async def branch() -> int:
+            await ctx.step("slow", asyncio.sleep, 0.01)
+            return await add(ctx)
 
-async def with_as_completed(*branches: Any) -> None:
-    for each in asyncio.as_completed([asyncio.create_task(each) for each in branches]):
-        await each
-
-
-async def with_background(*branches: Any) -> None:
-    for each in [asyncio.create_task(each) for each in branches]:
-        await each
-
-
-@pytest.mark.parametrize("combine", [with_gather, with_wait, with_group, with_as_completed, with_background])
-async def test_a_commit_point_needs_every_branch(combine: Callable[..., Awaitable[None]]) -> None:
-    async def work(ctx: Context) -> list[Any]:
-        ends = []
-
-        async def branch(name: str, real_s: float, sleep_s: float) -> None:
-            await asyncio.sleep(real_s)
-            await add(ctx, name)
-            await ctx.sleep(sleep_s)
-            ends.append([name, await add(ctx, name)])
-
-        await combine(branch("a", 0, 20), branch("b", 0.01, 10))
-        return ends
+        task = asyncio.create_task(branch())
+        await ctx.wait_for("x")
+        return await task
 
     tester = make_tester(work)
     task_id = await tester.start("work", user="ann")
-    assert tester.state["ann"] == {"a": 1, "b": 1}
-    assert await tester.result(task_id) == [["b", 2], ["a", 2]]
-    assert tester.state["ann"] == {"a": 2, "b": 2}
+    assert tester.state["ann"] == {"count": 1}
+    await tester.signal(task_id, "x")
+    assert (await tester.result(task_id), tester.state["ann"]) == (1, {"count": 1})
 
 
-async def test_the_loser_of_a_race_leaves_its_signal() -> None:
-    async def work(ctx: Context) -> list[Any]:
-        await ctx.sleep(5)
-        done, pending = await asyncio.wait(
-            [asyncio.create_task(ctx.wait_for(name)) for name in "ab"], return_when=asyncio.FIRST_COMPLETED
-        )
-        for each in pending:
-            each.cancel()
-        await ctx.sleep(5)
-        return [[each.result() for each in done], await ctx.wait_for("a", timeout_s=0)]
+async def test_a_commit_outlasts_a_failure_and_is_not_repeated() -> None:
+    async def work(ctx: Context) -> None:
+        await add(ctx)
+        await ctx.commit()
+        await add(ctx)
+        if ctx.attempt == 1:
+            raise ConnectionError
 
     tester = make_tester(work)
+    with pytest.raises(ConnectionError):
+        await tester.run("work", user="ann", task_id="t")
+    assert tester.state["ann"] == {"count": 1}
+    await tester.run("work", user="ann", task_id="t")
+    assert tester.state["ann"] == {"count": 2}
+
+
+async def test_select_takes_the_first_signal_or_task_and_leaves_the_others() -> None:
+    async def child(ctx: Context) -> str:
+        await ctx.sleep(100)
+        return "done"
+
+    async def work(ctx: Context) -> list[Any]:
+        child_id = await ctx.submit(child)
+        await ctx.sleep(5)
+        ends = [await ctx.select("a", "b", tasks=[child_id], timeout_s=60) for _ in range(4)]
+        assert ends.pop() == (child_id, None)
+        return [*ends, await ctx.result(child_id)]
+
+    tester = make_tester(work, child)
     task_id = await tester.start("work")
     await tester.signal(task_id, "b", "first")
     await tester.advance(1)
     await tester.signal(task_id, "a", "second")
-    assert await tester.result(task_id) == [["first"], "second"]
+    assert await tester.result(task_id) == [["b", "first"], ["a", "second"], None, "done"]
 
 
 async def test_signals_are_taken_in_order_and_once() -> None:
@@ -244,14 +263,14 @@ async def test_a_write_that_rests_on_a_read_before_a_wait(changes: bool) -> None
     assert tester.state["ann"] == {"count": 5 if changes else 1}
 
 
-async def test_a_wait_in_a_step_or_beside_a_child_commits_nothing() -> None:
+async def test_a_wait_in_a_step_or_for_children_commits_nothing() -> None:
     async def child(ctx: Context) -> None:
         await ctx.sleep(100)
 
     async def work(ctx: Context) -> None:
         await add(ctx)
         await ctx.step("nap", ctx.sleep, 10)
-        await asyncio.gather(ctx.call("child"), ctx.sleep(50))
+        await asyncio.gather(ctx.call("child"), ctx.call("child"))
 
     tester = make_tester(work, child)
     task_id = await tester.start("work", user="ann")
@@ -261,17 +280,20 @@ async def test_a_wait_in_a_step_or_beside_a_child_commits_nothing() -> None:
     assert tester.state["ann"] == {"count": 1}
 
 
-async def test_a_timeout_of_asyncio_still_ends_a_wait() -> None:
+async def test_a_timeout_of_asyncio_ends_a_wait_that_is_in_memory() -> None:
+    timed_out = asyncio.Event()
+
     async def work(ctx: Context) -> Any:
         with suppress(TimeoutError):
             async with asyncio.timeout(0.02):
                 await ctx.wait_for("x")
-        with suppress(TimeoutError):
-            await asyncio.wait_for(ctx.wait_for("x"), 0.02)
+        timed_out.set()
         return await ctx.wait_for("x")
 
-    tester = make_tester(work)
+    (app := App()).task(work)
+    tester = AppTester(app, replay=False)
     start, task_id = tester.now(), await tester.start("work")
+    await timed_out.wait()
     await tester.signal(task_id, "x", 1)
     assert (await tester.result(task_id), tester.now()) == (1, start)
 
@@ -298,7 +320,7 @@ async def test_a_failure_before_a_sleep_is_not_tried_again_by_a_replay() -> None
 
 
 @pytest.mark.parametrize("change", ["removed", "inserted"])
-async def test_a_deployment_that_changes_passed_waits_fails_loudly(change: str) -> None:
+async def test_a_deployment_that_changes_passed_waits_pauses(change: str) -> None:
     version = "old"
 
     async def work(ctx: Context) -> None:
@@ -314,7 +336,7 @@ async def test_a_deployment_that_changes_passed_waits_fails_loudly(change: str) 
     with pytest.raises(ConnectionError):
         await tester.run("work", user="ann", task_id="t")
     version = change
-    with pytest.raises(NonDeterministic, match="under another name"):
+    with pytest.raises(NonDeterministic, match="ctx.patched"):
         await tester.run("work", user="ann", task_id="t")
     assert tester.state["ann"] == {"count": 1}
 
@@ -338,19 +360,3 @@ async def test_a_bad_wait_changes_nothing(call: Callable[[Context], Awaitable[No
     with pytest.raises(InvalidRequest):
         await tester.run("work", user="ann")
     assert not tester.state["ann"]
-
-
-async def test_a_wait_behind_an_async_generator_is_a_commit_point() -> None:
-    async def naps(ctx: Context) -> AsyncIterator[None]:
-        await asyncio.wait([asyncio.create_task(ctx.sleep(DAY_S))])
-        yield
-
-    async def work(ctx: Context) -> None:
-        await add(ctx)
-        async for _ in naps(ctx):
-            pass
-
-    tester = make_tester(work)
-    task_id = await tester.start("work", user="ann")
-    assert tester.state["ann"] == {"count": 1}
-    await tester.result(task_id)

@@ -202,7 +202,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             answers[name] = await threads.ctx.wait_for(name, default=_NOTHING)
             if answers[name] is _NOTHING:
                 raise PermanentError(f"nobody has answered interrupt {name} for a year")
-        if (await threads.open(run.stored.id)).version != version and not threads.ctx._replay.reads.is_behind:
+        if (await threads.open(run.stored.id)).version != version and not threads.ctx._replay.is_behind:
             pending = {each.id for each in (await self.aget_state(config)).interrupts}
             if not pending.issuperset(answers):
                 raise run.stored.changed("by another task while this one waited for an answer, which is now void")

@@ -150,7 +150,7 @@ class Run:
             self._kept_files += note.get("files", ())
             events.append((self._count, rows, None))
             # Unfinished chunks stand only if the handler has gone on to commit what it made of them.
-            if not note.get("is_rest") or (text is texts[-1] and self._replay.reads.is_behind):
+            if not note.get("is_rest") or (text is texts[-1] and self._replay.is_behind):
                 events += [(number, None, Ref(*ref)) for number, ref in note["chunks"]]
             if "interrupts" in note:
                 self.interrupts, self._has_ended = self.load(Ref(*note["interrupts"])), True

@@ -94,7 +94,7 @@ class Threads:
                 raise stored.changed("by something else while the graph was running")
             version = version or digest([stored.version, pack(rows, {}, None)])
             # A replay drops its changes, so it needs no pieces, which a later prune may have removed.
-            refs = () if self.ctx._replay.reads.is_behind else (ref for row in rows for ref in row.refs.values())
+            refs = () if self.ctx._replay.is_behind else (ref for row in rows for ref in row.refs.values())
             try:
                 pieces = stored.thread.pieces.needed_by(refs, stored.stored_pieces)
             except KeyError:
@@ -138,7 +138,7 @@ class Threads:
                     is_complete = entry_version == version
             start += len(entries) or end
         stored.is_lost = not is_complete
-        if stored.is_lost and not replay.reads.is_behind:
+        if stored.is_lost and not replay.is_behind:
             raise RetryAfter(0.1, f"LangGraph thread {thread_id!r} was rewritten while this task was reading it")
         return stored
 

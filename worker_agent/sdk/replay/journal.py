@@ -1,0 +1,159 @@
+"""The entries of a task's step log, and which of them a replay must claim. Pure.
+
+An entry's *path* identifies its call: the path of the enclosing step, the call's digest, and its occurrence among equal
+calls. Entries are numbered as they end. Each also has the number of the last one that had been returned when its call
+began, so the journal shows which calls may depend on which.
+
+The log is only appended to. A `revision` entry drops earlier ones, or releases them from the order.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeAlias
+
+from worker_agent.sdk.runtime import EntryKind, JournalEntry
+
+Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping"]
+"""A model call may be made again after a conflict. A random value counts as a "time"."""
+
+NOTES = "/notes/"
+"""Begins the path of a note, with which an adapter records the progress of a running step."""
+_UNCHANGED = "0"
+"""In place of the answer to a read, if the last read with that name had the same."""
+_encode = json.JSONEncoder(separators=(",", ":")).encode
+
+
+@dataclass(eq=False, slots=True)
+class Record:
+    """A call and, once it has ended, its outcome."""
+
+    kind: EntryKind
+    path: str
+    name: str
+    role: Role
+    began: int = 0
+    number: int = 0
+    is_ordered: bool = False
+    """Whether a replay must claim it in its turn. Otherwise it only answers an equal call."""
+    output: list[list[int]] = field(default_factory=list)
+    details: list[Any] = field(default_factory=list)
+    """A step's `FileChanges`. For the end of a wait, its signal's name and id, or its task's id."""
+    value: str = ""
+    started_ms: int = 0
+    finished_ms: int = 0
+    logs: dict[str, list[str]] = field(default_factory=dict)
+    """What to append to the user's logs in the same write."""
+
+    @property
+    def is_cancellation(self) -> bool:
+        """Whether the handler gave the call up."""
+        return self.kind == "failure" and not json.loads(self.value)["classes"]
+
+    @property
+    def is_success(self) -> bool:
+        """Whether it did something that may have compensated for a failure."""
+        return self.kind != "failure" and self.role in ("effect", "model")
+
+
+def _ancestors(path: str) -> Iterator[str]:
+    while path := path.rpartition("/")[0]:
+        yield path
+
+
+class Journal:
+    """What earlier attempts have recorded, and what this one has not written yet."""
+
+    def __init__(self) -> None:
+        self.unclaimed: dict[str, Record] = {}
+        """By path, oldest first."""
+        self.values: dict[str, Record] = {}
+        """Entries that stand for no call, by name."""
+        self.unfinished: set[str] = set()
+        """The paths of the steps that a replay must enter to claim the entries inside."""
+        self.unsent: list[Record] = []
+        self.last_number = 0
+        self.commits = 0
+        self.stale_key = ""
+        """Set if the task is replayed because another writer has changed this key."""
+        self._answers: dict[str, str] = {}
+
+    def load(self, entries: Iterable[JournalEntry]) -> None:
+        """Take the entries of earlier attempts, and forget the failures that a retry should try again."""
+        records: dict[int, Record] = {}
+        segment: list[Record] = []
+        for entry in entries:
+            path, role, *fields = json.loads(entry.key)
+            record = Record(entry.kind, path, entry.name, role, *fields)
+            record.value, record.started_ms = entry.value, entry.started_unix_ms
+            record.finished_ms, self.last_number = entry.finished_unix_ms, record.number
+            if record.kind == "revision":
+                self.stale_key = record.name or self.stale_key
+                _revise(records, segment, record)
+                continue
+            records[record.number] = record
+            segment.append(record)
+            if record.kind == "read":
+                if record.value != _UNCHANGED:
+                    self._answers[record.name] = record.value
+                record.value = self._answers[record.name]
+            elif record.role == "effect":
+                self.stale_key = ""
+            if record.kind == "commit":
+                self.commits, segment = self.commits + 1, []
+        last_success = max((each.began for each in records.values() if each.is_success), default=-1)
+        if failures := [number for number, each in records.items() if each.kind == "failure" and number > last_success]:
+            later = [each for each in records.values() if each.began >= failures[0]]
+            dropped = failures + [each.number for each in later if each.role in ("read", "time")]
+            _revise(records, segment, self.revise(dropped, [each.number for each in later]))
+        self._index(records.values())
+
+    def _index(self, records: Iterable[Record]) -> None:
+        for record in records:
+            self.unclaimed.pop(record.path, None)
+            (self.values if record.kind == "value" else self.unclaimed)[record.path] = record
+        for record in self.unclaimed.values():
+            if record.is_ordered:
+                ancestors = list(_ancestors(record.path))
+                record.is_ordered = not any(each in self.unclaimed for each in ancestors)
+                self.unfinished.update(ancestors if record.is_ordered else ())
+
+    def add(self, record: Record) -> Record:
+        """Number a call that has ended, and send it with the next write."""
+        record.number = self.last_number = self.last_number + 1
+        self.unsent.append(record)
+        return record
+
+    def revise(self, dropped: list[int], released: list[int], stale_key: str = "") -> Record:
+        """Add a revision. A stale key drops its reads, and releases the model calls, since the last commit point."""
+        return self.add(Record("revision", "", stale_key, "bookkeeping", value=_encode([dropped, released])))
+
+    def discard_inside(self, path: str) -> None:
+        """Leave out the unsent reads and values inside a step that has finished, because no replay enters it."""
+        if self.unsent:
+            self.unsent = [
+                each for each in self.unsent if each.kind not in ("read", "value") or not each.path.startswith(path)
+            ]
+
+    def to_entry(self, record: Record) -> JournalEntry:
+        """Return a record as it is stored. Call it in the order of the log."""
+        value = record.value
+        if record.kind == "read":
+            if self._answers.get(record.name) == value:
+                value = _UNCHANGED
+            self._answers[record.name] = record.value
+        key = [record.path, record.role, record.began, record.number, record.is_ordered, record.output, record.details]
+        return JournalEntry(record.kind, _encode(key), record.name, value, record.started_ms, record.finished_ms)
+
+
+def _revise(records: dict[int, Record], segment: list[Record], revision: Record) -> None:
+    dropped, released = json.loads(revision.value)
+    if revision.name:
+        dropped += [each.number for each in segment if each.kind == "read" and each.name == revision.name]
+        released += [each.number for each in segment if each.role == "model"]
+    for number in dropped:
+        records.pop(number, None)
+    for number in records.keys() & released:
+        records[number].is_ordered = False

@@ -1,0 +1,129 @@
+"""`Step`: a step's own retries and timeout, and steps that must not run twice."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.model.keys import check_key
+from coordinator.common.runtime.backoff import backoff_s
+from coordinator.features.tasks.waits import check_duration
+from worker_agent.sdk.blocking import run_for
+from worker_agent.sdk.errors import OutcomeUnknown, PermanentError, StepTimeout
+from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.failures import is_replayed, restore_failure, store_failure
+
+BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0
+
+
+@dataclass(frozen=True)
+class Step:
+    """A step's name with options. Pass it to `ctx.step` in place of the name. The options may change in a deployment.
+
+    Args:
+        name: The step's name.
+        retries: How often to call the function again after an exception or a timeout, with backoff from 1 s.
+            A `PermanentError` is not retried.
+        timeout_s: The limit of each call, in place of the task's. After the last one the step raises `StepTimeout`.
+            An async function is cancelled. A plain one cannot be stopped, so it runs on and its result is ignored.
+        at_most_once: Record the start first. If the step is cut off, a replay raises `OutcomeUnknown` instead of
+            calling the function again. If it has failed, a replay raises its exception.
+
+    Raises:
+        InvalidRequest: A value is invalid, or `at_most_once` is combined with retries.
+
+    Examples:
+        ```python
+        page = await ctx.step(Step("fetch", retries=3, timeout_s=20), fetch, url)
+        await ctx.step(Step("send", at_most_once=True), send_sms, text)
+        ```
+    """
+
+    name: str
+    _: KW_ONLY
+    retries: int = 0
+    timeout_s: float | None = None
+    at_most_once: bool = False
+
+    def __post_init__(self) -> None:
+        check_name(self.name)
+        if type(self.retries) is not int or self.retries < 0:
+            raise InvalidRequest(f"step {self.name!r} has retries={self.retries!r}; use a whole number from 0")
+        if self.timeout_s is not None and not check_duration(self.timeout_s, "timeout_s"):
+            raise InvalidRequest(f"step {self.name!r} has timeout_s=0; use a positive number, or None")
+        if self.at_most_once and self.retries:
+            raise InvalidRequest(f"step {self.name!r} has at_most_once=True and retries; leave one of them out")
+
+
+def check_name(name: str) -> str:
+    """Return a step's name. Raises InvalidRequest."""
+    check_key(name, "step name")
+    if not name.isprintable():
+        raise InvalidRequest(f"step name {name!r} has control characters; use printable text")
+    return name
+
+
+async def run_step(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]]) -> Any:
+    """Call a function as its options say. This runs inside the step.
+
+    A retry of the task forgets a step's failure. Where the step must not start again, a separate entry says so.
+    """
+    scope, work = replay.scope, replay.work
+    assert work is not None
+    scope.is_covered, work.may_repeat = True, bool(step.retries)
+    started, timed_out = f"{scope.path}/started", f"{scope.path}/timed out after {step.timeout_s}"
+    if step.at_most_once and (failure := await replay.recall(started)) is not None:
+        raise (failure and restore_failure(failure)) or OutcomeUnknown(
+            f"step {step.name!r} was cut off and must not run twice, so its outcome is unknown; catch OutcomeUnknown "
+            "to find out or to tell the user"
+        )
+    if not step.retries and await replay.recall(timed_out) is not None:
+        raise _timeout(step)
+    if step.at_most_once:
+        replay.remember(started, "", "effect")
+        await replay.writer.flush()
+    for tries in range(1, step.retries + 2):
+        try:
+            return await (function() if step.timeout_s is None else _run_limited(replay, step, function))
+        except Exception as error:
+            replay.check()
+            is_timeout = isinstance(error, StepTimeout)
+            is_final = isinstance(error, PermanentError | InvalidRequest | Forbidden) and not is_timeout
+            if tries > step.retries or is_final or is_replayed(error):
+                if is_timeout or step.at_most_once:
+                    replay.remember(started if step.at_most_once else timed_out, store_failure(error))
+                    await replay.writer.flush()
+                raise
+        delay_ms = math.ceil(1000 * backoff_s(tries, BACKOFF_S * random.uniform(1, 1.25), BACKOFF_S_MAX))
+        replay.retract_step()
+        await replay.wait("ctx.sleep", delay_ms.__add__)
+    raise AssertionError("the last try returns or raises")
+
+
+async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]]) -> Any:
+    assert replay.work is not None
+    assert step.timeout_s is not None
+    replay.work.until_s = asyncio.get_running_loop().time() + step.timeout_s
+    call = asyncio.create_task(run_for(current_caller(), function()))
+    call.add_done_callback(lambda _: call.cancelled() or call.exception())
+    try:
+        await asyncio.wait([call], timeout=step.timeout_s)
+    except asyncio.CancelledError:
+        call.cancel()
+        await asyncio.wait([call])
+        raise
+    if call.cancel():
+        raise _timeout(step)
+    return call.result()
+
+
+def _timeout(step: Step) -> StepTimeout:
+    return StepTimeout(
+        f"step {step.name!r} timed out after {step.timeout_s:g} s; give it a longer timeout_s or retries"
+    )
