@@ -61,7 +61,7 @@ async def send_if_approved(ctx: Context, email: Email) -> str:
     await ctx.state.put(f"drafts/{ctx.task_id}", email)  # Commits when the wait begins, for your front end to show.
     answer = await ctx.wait_for("approval", timeout_s=2 * DAY_S)
     if answer is True:
-        await ctx.step("send", send, email, ctx.idempotency_key)
+        await ctx.step("send", lambda: send(email, ctx.idempotency_key))
     outcome = "sent" if answer is True else "unanswered" if answer is None else "declined"
     await ctx.state.delete(f"drafts/{ctx.task_id}")
     await ctx.state.append("history", f"{outcome}: {email.subject}")

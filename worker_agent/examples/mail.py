@@ -76,7 +76,7 @@ def send(ctx: BlockingContext, mail: Mail | None) -> str | None:
     message, sender = EmailMessage(), os.environ.get("MAIL_FROM", "agent@localhost")
     message["From"], message["To"], message["Subject"] = sender, mail.correspondent, mail.subject
     message["Date"], message["Auto-Submitted"] = utils.formatdate(), "auto-replied"
-    unique = hashlib.sha256(ctx.idempotency_key.encode()).hexdigest()[:24]
+    unique = hashlib.sha256(ctx.task_id.encode()).hexdigest()[:24]
     message["Message-ID"] = message_id = f"<{unique}@{utils.parseaddr(sender)[1].rpartition('@')[2]}>"
     if mail.message_id:
         message["In-Reply-To"] = message["References"] = mail.message_id

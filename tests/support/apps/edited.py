@@ -53,7 +53,7 @@ def debug(ctx: BlockingContext, number: int) -> float:
 @app.task(attempts_max=1, serial=True)
 async def everything(ctx: Context) -> str:
     await ctx.state.append("visits", 1)
-    await ctx.step("first", effect, ctx.idempotency_key)
+    await ctx.step("first", effect, ctx.task_id)
     await ctx.step("say", ctx.emit, "said")
     await ctx.sleep(0.01)
     await ctx.take_pending()

@@ -574,9 +574,8 @@ class Replay:
 
     def remember(self, name: str, value: Any, role: Role = "bookkeeping") -> Record:
         """Record a JSON value with the next write. If its name begins with a step's path, that step's result replaces it."""
-        record = self.journal.values[name] = Record(
-            "value", name, "", role, self.order.returned, value=json.dumps(value)
-        )
+        record = Record("value", name, "", role, self.order.returned, value=json.dumps(value))
+        self.journal.values[name] = record
         return self.journal.add(record)
 
     async def cached_call(self, request_digest: str) -> tuple[str, str | None]:

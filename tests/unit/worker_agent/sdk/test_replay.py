@@ -156,7 +156,7 @@ async def test_a_failure_is_forgotten_unless_a_later_step_has_succeeded(then: st
             crash_once(ctx)
 
         slow = ctx.step("sibling", asyncio.sleep, 0.01)
-        outcome, _ = await asyncio.gather(ctx.step("flaky", flaky), slow, return_exceptions=True)
+        _, outcome = await asyncio.gather(slow, ctx.step("flaky", flaky), return_exceptions=True)
         if outcome and then != "nothing":
             await (ctx.now() if then == "a time" else ctx.step("report", str, repr(outcome)))
         crash_once(ctx)

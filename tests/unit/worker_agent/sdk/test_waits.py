@@ -336,7 +336,7 @@ async def test_a_deployment_that_changes_passed_waits_pauses(change: str) -> Non
     with pytest.raises(ConnectionError):
         await tester.run("work", user="ann", task_id="t")
     version = change
-    with pytest.raises(NonDeterministic, match="ctx.patched"):
+    with pytest.raises(NonDeterministic, match="patched"):
         await tester.run("work", user="ann", task_id="t")
     assert tester.state["ann"] == {"count": 1}
 

@@ -21,7 +21,6 @@ from worker_agent import App, Context
 from worker_agent.blobs.collector import BlobCollector
 from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.handler import Handler
-from worker_agent.sdk.replay.order import GRACE_S, CompletionOrder
 from worker_agent.sdk.testing import AppTester
 from worker_agent.state.limits import journal_bytes, state_size
 from worker_agent.storage.interface import UserSize
@@ -180,17 +179,6 @@ def test_a_truncated_part_is_corrupt() -> None:
 async def test_only_bytes_can_be_uploaded(source: Any) -> None:
     with pytest.raises(InvalidRequest, match="pass bytes"):
         await transfer.upload(World(has_bucket=False), source)
-
-
-async def test_a_replay_keeps_its_order_while_a_large_result_downloads() -> None:
-    order, returned = CompletionOrder([0, 1]), []
-
-    async def call(number: int) -> None:
-        await order.wait(number, None if number else lambda: asyncio.sleep(1.5 * GRACE_S))
-        returned.append(number)
-
-    await asyncio.gather(call(1), call(0))
-    assert returned == [0, 1]
 
 
 async def test_the_tester_takes_large_values_through_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:

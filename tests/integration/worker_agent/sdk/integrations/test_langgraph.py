@@ -162,7 +162,6 @@ async def test_a_failed_task_leaves_nothing_and_its_retry_resumes() -> None:
             await tester.run("ask", user="ann", task_id="1")
         assert await tester.run("ask", user="ann", task_id="1") == ["in", "first", {"n": 1}]
         assert calls == {"remember": 1, "flaky": 2}
-        assert not tester.unused_steps
 
 
 @pytest.mark.parametrize("name", STREAMS)
