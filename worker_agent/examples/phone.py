@@ -21,6 +21,7 @@ from worker_agent.sdk.webhooks import Outcome, Reply, Submit, Twilio, WebhookReq
 
 INSTRUCTIONS = {"role": "system", "content": "You are a helpful assistant on the phone. Answer in two sentences."}
 APOLOGY = "Sorry, something went wrong. Please try again."
+NO_ANSWER = "I got your message, but have no answer to give."
 MESSAGE_CHARS_MAX = 1_600
 
 app = App()
@@ -32,14 +33,14 @@ async def answer(ctx: Context, message: str) -> str:
     """Answer a message, and add both to the user's conversation."""
     await ctx.state.append("conversation", {"role": "user", "content": message})
     history = trim_history(await ctx.state.tail("conversation", 101), 2_000)
-    reply = await ctx.llm.chat([INSTRUCTIONS, *history], max_tokens=200)
+    reply = await ctx.llm.chat([INSTRUCTIONS, *history])
     await ctx.state.append("conversation", reply.message)
     return reply.text
 
 
 def text_of(task: Outcome) -> str:
     """Return what to tell the sender. A turn that succeeded must not invite a repetition, even if it has no result."""
-    return (task.result or "Done.") if task.state == "succeeded" else APOLOGY
+    return (task.result or NO_ANSWER) if task.state == "succeeded" else APOLOGY
 
 
 def text_back(request: WebhookRequest, task: Outcome) -> Reply:

@@ -145,9 +145,13 @@ class LlmSettings:
     """Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
     api_key_file: Annotated[str, NO_NUL] = ""
     """A file that holds the key instead, relative to this one. It is read for every call."""
-    reply_tokens_max: Annotated[int, Range(1, 10_000_000)] = 1_024
-    """The max_tokens of calls that do not set it. It includes reasoning, and is reserved from the quota."""
-    timeout_s: Annotated[float, Range(0.01, DAY_S)] = 300.0
+    effort: Annotated[str, NO_NUL] = "auto"
+    """How hard `model` thinks: "low", "high" and so on, or empty to send nothing. "auto" is "high" for OpenAI's
+    reasoning models, and nothing for others."""
+    reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
+    """The max_tokens of calls that do not set it. It includes thinking, and is reserved from the quota. 0 is 32,768 for
+    OpenAI's reasoning models and calls with an effort, and 4,096 for others."""
+    timeout_s: Annotated[float, Range(0.01, DAY_S)] = 540.0
     """Longest wait for a reply, or for the next piece of a streamed one."""
     batch_size: Annotated[int, Range(1, 1_000)] = 16
     """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""

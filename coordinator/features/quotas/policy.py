@@ -31,8 +31,9 @@ BASE_ALLOCATION = _row(0.5, 1, 25, 25, 100)
 PROFILES: dict[str, dict[str, Amounts]] = {
     "default": {
         "user": {
-            "tokens_per_min": 200_000,
-            "tokens_burst": 1_000_000,
+            # Each call repeats the conversation. With 200,000 tokens, these allow 50 calls at once, then one every 6 s.
+            "tokens_per_min": 2_000_000,
+            "tokens_burst": 10_000_000,
             "disk_mb_per_s": 20,
             "network_mbps": 20,
             "program_cores": 1,
@@ -40,9 +41,9 @@ PROFILES: dict[str, dict[str, Amounts]] = {
     },
     # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
     "reference": {
-        "instance": _row(2, 4, 100, 100, 1_000, 160_000),
-        "user": _row(0.4, 0.8, 20, 20, 200, 32_000) | {"program_cores": 0.4},
-        "reserve": _row(0.4, 2, 50, 50, 100, 16_000),
+        "instance": _row(2, 4, 100, 100, 1_000, 400_000),
+        "user": _row(0.4, 0.8, 20, 20, 200, 80_000) | {"program_cores": 0.4},
+        "reserve": _row(0.4, 2, 50, 50, 100, 40_000),
     },
     "unlimited": {},
 }

@@ -19,9 +19,10 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.sdk.cache.api import TTL_S_MAX, Cache
 from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.llm.defaults import default_effort, reply_tokens
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
-from worker_agent.sdk.llm.errors import ModelError
-from worker_agent.sdk.llm.formats import describe
+from worker_agent.sdk.llm.errors import ModelError, ModelRefusal
+from worker_agent.sdk.llm.formats import LIMIT_NAMES, describe
 from worker_agent.sdk.llm.messages import Message, Reply, trim_history
 from worker_agent.sdk.llm.proxy import Proxy
 from worker_agent.sdk.llm.reading import Reading
@@ -86,7 +87,8 @@ class Llm:
         Raises:
             Throttled: The quota requires a wait.
             InvalidRequest: The request can never succeed.
-            ModelError: The endpoint failed or refused the request, or the reply does not fit `response_format`.
+            ModelError: The endpoint failed or refused the request, the token limit left no room for an answer, or the
+                reply does not fit `response_format`.
 
         Examples:
             ```python
@@ -184,8 +186,7 @@ class Llm:
         return form
 
     def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
-        """Validate and copy a request, giving it a model and exactly one token limit."""
-        settings = self._endpoint.settings
+        """Validate and copy a request, and name its token limit as the endpoint does."""
         for name, advice in _UNSUPPORTED_OPTIONS.items():
             if name in fields:
                 raise InvalidRequest(f"ctx.llm does not take {name}; {advice}")
@@ -195,24 +196,38 @@ class Llm:
         fields.update(extra)
         if fields.get("n", 1) != 1:
             raise InvalidRequest(f"n={fields['n']!r} is not supported; make one call for each reply")
-        limit = fields.pop("max_tokens", settings.reply_tokens_max)
         if "max_completion_tokens" in fields:
             limit_name = "max_completion_tokens"
-        _check_count(limit_name, fields.setdefault(limit_name, limit))
-        text = encode({"model": settings.model} | fields, "the model request", sys.maxsize, converts_keys=True)
-        return dict(json.loads(text))
+        if "max_tokens" in fields:
+            fields.setdefault(limit_name, fields.pop("max_tokens"))
+        _check_count(limit_name, fields.get(limit_name, 1))
+        return dict(json.loads(encode(fields, "the model request", sys.maxsize, converts_keys=True)))
+
+    def _with_defaults(self, api: str, asked: dict[str, Any]) -> dict[str, Any]:
+        """Return a request with a model, an effort, and exactly one token limit."""
+        settings = self._endpoint.settings
+        body = {"model": settings.model} | asked
+        if effort := default_effort(settings, body):
+            if api == "responses" and isinstance(reasoning := body.get("reasoning", {}), dict):
+                body["reasoning"] = {"effort": effort} | reasoning
+            elif api == "chat/completions" and "reasoning" not in body:  # Gateways take that field too.
+                body.setdefault("reasoning_effort", effort)
+        if body.keys().isdisjoint(LIMIT_NAMES):
+            names = {"responses": "max_output_tokens", "completions": "max_tokens"}
+            body[names.get(api, self._endpoint.chat_limit_name)] = reply_tokens(settings, body)
+        return {name: value for name, value in body.items() if value is not None or not name.startswith("reasoning")}
 
     async def _run(
-        self, api: str, body: dict[str, Any], stream: bool, cache_ttl_s: float, form: type[BaseModel] | None
+        self, api: str, asked: dict[str, Any], stream: bool, cache_ttl_s: float, form: type[BaseModel] | None
     ) -> Reply:
         if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s <= TTL_S_MAX:
             raise InvalidRequest(f"cache_ttl_s must be a number from 0 to {TTL_S_MAX}, got {cache_ttl_s!r}")
         if cache_ttl_s and not self._context.user:
             raise InvalidRequest("cache_ttl_s caches replies per user; submit the task with one, or use ctx.cache")
-        endpoint, was_sent = self._endpoint, False
+        endpoint, body, was_sent = self._endpoint, self._with_defaults(api, asked), False
 
         def new_reading() -> Reading:
-            return Reading(describe(api, endpoint.url, body, endpoint.settings.reply_tokens_max))
+            return Reading(describe(api, endpoint.url, body, reply_tokens(endpoint.settings, body)))
 
         async def request() -> dict[str, Any]:
             nonlocal was_sent
@@ -222,6 +237,15 @@ class Llm:
                 await (endpoint.complete if api == "completions" else endpoint.send)(call)
             was_sent, usage, reply = True, reading.usage(), reading.reply
             reply.prompt_tokens, reply.completion_tokens = int(usage.input_tokens), int(usage.output_tokens)
+            if (
+                reply.finish_reason == "length"
+                and api != "completions"
+                and not (reply.text.strip() or reply.tool_calls)
+            ):
+                raise ModelRefusal(
+                    f"{body['model']} spent its {reading.request.output_tokens_max:,} tokens on thinking, and gave no "
+                    "answer; raise max_tokens or llm.reply_tokens_max, or lower llm.effort"
+                )
             _parse(form, reply)  # A retry must not get an invalid reply from the journal or the cache.
             return vars(reply)
 
@@ -236,7 +260,8 @@ class Llm:
                     await self._context.emit(fields["text"])
             return {**fields, "is_cached": not was_sent}
 
-        identity = Identity(REPLY_STEP, digest([REPLY_STEP, body]), role="model")
+        # Without the defaults, so that a change of `[llm]` does not pause the tasks that are under way.
+        identity = Identity(REPLY_STEP, digest([REPLY_STEP, asked]), role="model")
         reply = Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request))
         reply.parsed = _parse(form, reply)
         return reply

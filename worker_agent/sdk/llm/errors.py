@@ -50,7 +50,7 @@ class ModelOutage(ModelError, Outage):
 
 
 class ModelRefusal(ModelError, PermanentError):
-    """The provider will never accept the request."""
+    """The request is at fault, so sending it again would not help."""
 
 
 def describe_fault(message: str) -> str:

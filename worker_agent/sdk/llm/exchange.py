@@ -2,6 +2,8 @@
 
 The caller may be in any thread or event loop, so a task on the attempt's loop holds the reservation. A stream is read
 ahead of the caller. One that is left unread therefore still ends, is counted, and frees its place in the quota.
+
+Inside a step that an earlier attempt left unfinished, the holder may find the reply recorded. Nothing is sent then.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from functools import cache, partial
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
-from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.llm import requests_adapter
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.errors import event_error, is_sent, status_error, transport_error
@@ -28,6 +30,7 @@ from worker_agent.sdk.llm.framing import Framing
 from worker_agent.sdk.llm.health import OpenRequest, watch_request
 from worker_agent.sdk.llm.providers import Account, host_of, record_rate_limit
 from worker_agent.sdk.llm.reading import MALFORMED, Reading
+from worker_agent.sdk.llm.recording import Recording
 from worker_agent.sdk.metering.call import ModelRequest
 from worker_agent.sdk.metering.meter import Meter
 from worker_agent.sdk.metrics import record
@@ -44,13 +47,18 @@ _holders: set[asyncio.Task[Failure]] = set()
 class Exchange:
     """One request and its response. Call `send` or `send_blocking` once."""
 
-    def __init__(self, meter: Meter, request: ModelRequest, account: Account, is_trusted: bool = True) -> None:
-        """`is_trusted` is false if the caller might cancel the request in order to pay less."""
+    def __init__(
+        self, meter: Meter, http: Any, request: ModelRequest, account: Account, is_trusted: bool = True
+    ) -> None:
+        """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less."""
         self._meter = meter
         self._is_trusted = is_trusted
         self._providers = meter.resources.get(Endpoint).providers
         self._reading = Reading(request)
-        self._admitted, self._settled = _signal(), _signal()
+        self._recording = Recording(meter.replay, http)
+        self._admitted: Future[Any] = _signal()
+        """None to send the request, an exception to refuse it, or the recorded response."""
+        self._settled = _signal()
         self._outcome: asyncio.Future[Callable[[], Failure]] = meter.loop.create_future()
         self._open: OpenRequest | None = None
         self._account = account
@@ -71,9 +79,11 @@ class Exchange:
         _call_soon(self._meter.loop, self._start_holder)
         try:
             if asyncio.get_running_loop() is self._meter.loop:
-                _raise(await asyncio.wrap_future(self._admitted))
+                await asyncio.wrap_future(self._admitted)
             else:
                 await asyncio.to_thread(self._admit_blocking)
+            if recorded := self._admission():
+                return recorded
             self._reading.is_billable = True
             response = await send()
             if self._is_stream(response):
@@ -101,6 +111,8 @@ class Exchange:
         _call_soon(self._meter.loop, self._start_holder)
         try:
             self._admit_blocking()
+            if recorded := self._admission():
+                return recorded
             self._reading.is_billable = True
             response = send()
             if self._is_stream(response):
@@ -129,12 +141,17 @@ class Exchange:
                 )
             self._meter.sent_first.append(self._settled)
             self._admit(None)
-        _raise(self._admitted.result())
 
-    def _admit(self, failure: Failure) -> bool:
+    def _admission(self) -> Any:
+        """Raise the refusal. Return the recorded response, or None if the request is to be sent."""
+        if isinstance(decision := self._admitted.result(), BaseException):
+            raise decision
+        return decision
+
+    def _admit(self, decision: object) -> bool:
         """Let the request go, or refuse it. Return False if the holder or the caller has decided that already."""
         try:
-            self._admitted.set_result(failure)
+            self._admitted.set_result(decision)
         except InvalidStateError:
             return False
         return True
@@ -162,11 +179,28 @@ class Exchange:
         self._settled.set_result(failure)
 
     async def _hold(self) -> Failure:
+        try:
+            if await self._recording.find() and not self._admitted.done() and self._admit(await self._recall()):
+                return None
+        except (Exception, Throttled, Suspended) as error:
+            if self._admit(error):
+                return error
         if not self._admitted.done():
             failure = await self._charge()
             if self._is_reserved or self._admit(failure):
                 return failure
         return await self._charge(self._sent_first_at_s)
+
+    async def _recall(self) -> Any:
+        """Return the recorded response, and list the call as a free one."""
+        response, reading = self._recording.response(), Reading(self._reading.request)
+        with suppress(*MALFORMED):
+            if not self._has_events(response):
+                reading.read(json.loads(response.read()))
+            for event in Framing().feed(response.read()):
+                reading.read_event(json.loads(event))
+        await self._meter.record_cached(reading.request, reading.response())
+        return response
 
     async def _charge(self, sent_at_s: float = 0) -> Failure:
         reading = self._reading
@@ -187,6 +221,8 @@ class Exchange:
                         self._stop_reading()
                         raise
                     _raise(conclude())
+                    if reading.reply.finish_reason or reading.is_counted:  # Not a stream that has ended early.
+                        self._recording.save()
         except (Exception, Throttled) as error:
             return error
         return None
@@ -205,7 +241,8 @@ class Exchange:
     def _is_stream(self, response: Any) -> bool:
         if self._account.is_shared:  # The autoscaler acts on it.
             record_rate_limit(response.headers)
-        self._framing.is_binary = "amazon.eventstream" in response.headers.get("content-type", "")
+        self._recording.content_type = response.headers.get("content-type", "")
+        self._framing.is_binary = "amazon.eventstream" in self._recording.content_type
         return bool(response.is_success and not response.is_closed and self._has_events(response))
 
     def _has_events(self, response: Any) -> bool:
@@ -223,6 +260,7 @@ class Exchange:
                 lambda: status_error(self._host, response.status_code, response.headers, text, self._account.keys)
             )
             return
+        self._recording.chunks.append(body)
         if self._has_events(response):
             self._feed(body)
         else:
@@ -330,6 +368,7 @@ class Exchange:
 
     def _pass_on(self, decoded: bytes, arrived: list[bytes]) -> None:
         """Meter some bytes before the caller sees them."""
+        self._recording.chunks.append(decoded)
         self._feed(decoded)
         if arrived:
             self._buffer.put(b"".join(arrived))

@@ -13,6 +13,7 @@ from typing import Any
 
 from worker_agent.sdk.imports import patch_on_import
 from worker_agent.sdk.llm import requests_adapter
+from worker_agent.sdk.llm.defaults import PLAIN_TOKENS
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.exchange import Exchange
 from worker_agent.sdk.llm.formats import describe, without_invalid_counts
@@ -113,8 +114,9 @@ def _exchange(request: Any) -> Exchange | None:
         return None
     (api, body), endpoint = call, meter.resources.get(Endpoint)
     address, size = f"{url.scheme}://{url.netloc.decode()}{url.path}", int(request.headers.get("content-length", 0))
-    described = describe(api, address, without_invalid_counts(body), endpoint.settings.reply_tokens_max, size)
-    return Exchange(meter, described, endpoint.account_of(request))
+    limit = endpoint.settings.reply_tokens_max or PLAIN_TOKENS  # Only reserved. Any excess is charged afterwards.
+    described = describe(api, address, without_invalid_counts(body), limit, size)
+    return Exchange(meter, request, described, endpoint.account_of(request))
 
 
 def _may_be_call(method: str, host: str, port: int | None) -> bool:

@@ -23,6 +23,7 @@ from worker_agent.sandbox.client import SandboxClient
 from worker_agent.sdk.blocking import BlockingView
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm import proxy_rules
+from worker_agent.sdk.llm.defaults import reply_tokens
 from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.llm.errors import ModelOutage
 from worker_agent.sdk.llm.exchange import DRAIN_S, Exchange
@@ -204,12 +205,13 @@ class Proxy:
     async def _forward(self, request: web.BaseRequest, api: str, data: bytearray) -> web.StreamResponse:
         from aiohttp import web
 
-        endpoint, reply_tokens = self._endpoint, self._endpoint.settings.reply_tokens_max
+        endpoint = self._endpoint
         try:
             await in_thread(Pace(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
             asked = proxy_rules.check(api, json.loads(text), self.models, self._extra_fields)
-            body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, reply_tokens)
-            described = replace(describe(api, endpoint.url, body, reply_tokens), quota_wait_s=self._quota_wait_s)
+            limit = reply_tokens(endpoint.settings, asked)
+            body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, limit)
+            described = replace(describe(api, endpoint.url, body, limit), quota_wait_s=self._quota_wait_s)
             content = json.dumps(body, allow_nan=False).encode()
         except OverBudget:
             return self._refuse(413, f"the request has more than {REQUEST_ITEMS_MAX} JSON values")
@@ -219,7 +221,7 @@ class Proxy:
             raise CallRefused("the request is not valid JSON") from None
         await endpoint.prepare()
         outgoing, send = endpoint.raw_request(api, content)
-        exchange = Exchange(self._meter, described, endpoint.account, is_trusted=False)
+        exchange = Exchange(self._meter, outgoing, described, endpoint.account, is_trusted=False)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._note_outage, exchange)
             with already_metered():
@@ -230,7 +232,7 @@ class Proxy:
             }
             if upstream.status_code in (401, 403):  # Providers quote a part of the rejected key.
                 return _error(502, f"the model endpoint returned HTTP {upstream.status_code}; check the worker's key")
-            if upstream.is_closed:
+            if upstream.is_closed and not (upstream.is_success and asked.get("stream")):
                 key = outgoing.headers["Authorization"].removeprefix("Bearer ").encode()
                 content = upstream.content if upstream.is_success else upstream.content.replace(key, b"[key]")
                 return web.Response(status=upstream.status_code, body=content, headers=headers)

@@ -31,6 +31,7 @@ class Request:
     stream = None
 
     def __init__(self, prepared: Any) -> None:
+        self._prepared = prepared
         self.method, self.url = prepared.method, Url(prepared.url)
         self.headers = {
             name.lower(): value.decode("latin-1") if isinstance(value, bytes) else value
@@ -38,6 +39,14 @@ class Request:
             if isinstance(name, str)
         }
         self.content = prepared.body if isinstance(prepared.body, bytes | str) else b""
+
+    def respond(self, headers: dict[str, str], body: bytes) -> Response:
+        """Return a successful response that no server has sent."""
+        from requests.adapters import HTTPAdapter
+        from urllib3 import HTTPResponse
+
+        raw = HTTPResponse(io.BytesIO(body), headers, 200, preload_content=False)
+        return Response(HTTPAdapter().build_response(self._prepared, raw))
 
 
 class Response:

@@ -47,7 +47,7 @@ class Meter:
     def __init__(self, runtime: Runtime, replay: Replay, resources: Resources, user: str) -> None:
         self.user = user
         self._runtime = runtime
-        self._replay = replay
+        self.replay = replay
         self.resources = resources
         self.loop = asyncio.get_running_loop()
         self._attempt = asyncio.current_task()
@@ -74,7 +74,7 @@ class Meter:
     def check(self, request: ModelRequest) -> None:
         """Raise InvalidRequest if the model's name is invalid, or the caller has reserved for the call by hand."""
         check_model(request.model)
-        if holds_reservation(self._replay):
+        if holds_reservation(self.replay):
             raise CallRefused(
                 f"the call to {request.model!r} is metered, so the open ctx.quota.reserve would charge it twice; "
                 "remove that reservation, or settle it first if it is for something else"
@@ -125,7 +125,7 @@ class Meter:
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
         record, prefixes = self._transcript.describe(request)
         reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)
-        reservation_id = await open_reservation(self._runtime, self._replay, reserve, request.quota_wait_s)
+        reservation_id = await open_reservation(self._runtime, self.replay, reserve, request.quota_wait_s)
         is_traced, failure = "opentelemetry.trace" in sys.modules, None
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
         stop, settled = asyncio.timeout(None), asyncio.Event()

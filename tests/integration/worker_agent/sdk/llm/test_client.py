@@ -28,6 +28,8 @@ from worker_agent.sdk.llm import ModelError
 from worker_agent.sdk.llm.errors import ModelOutage, ModelRefusal, describe_fault, requested_delay_s
 from worker_agent.sdk.testing import AppTester
 
+THINKING = {"reasoning_effort": "high", "max_tokens": 32_768}
+
 
 def connect(provider: Provider, application: App = app, **settings: Any) -> AppTester:
     return AppTester(application, ClusterConfig(llm=LlmSettings(base_url=provider.url, **settings)))
@@ -48,7 +50,7 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     metrics.drain()
     assert (await ask(tester, stream=True))["text"] == (await ask(tester, top_k=3))["text"] == "HI"
     messages = [{"role": "user", "content": "hi"}]
-    assert provider.requests[1] == {"model": "gpt-5.2", "messages": messages, "max_tokens": 1024, "top_k": 3}
+    assert provider.requests[1] == {"model": "gpt-5.2", "messages": messages, "top_k": 3} | THINKING
     assert await tester.run("ask_blocking", user="ann") == "AB"
     assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
     assert tester.tokens_used["ann"] == 4 * TOKENS
@@ -66,6 +68,39 @@ async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tas
     assert (tasks.output, tasks.tokens_used["ann"]) == (["H", "I"], TOKENS)
     tasks.state["ann"]["text"] = "other"
     assert await tasks.call_and_crash(call) == "OTHER"
+
+
+@pytest.mark.parametrize(
+    ("settings", "request_", "effort", "limit"),
+    [
+        ({}, {"model": "openai/o3"}, "high", 32_768),
+        ({}, {"reasoning_effort": "low"}, "low", 32_768),
+        ({}, {"reasoning_effort": None}, "", 32_768),
+        ({}, {"temperature": 0}, "", 32_768),
+        ({}, {"max_tokens": 50}, "", 50),
+        ({"model": "gpt-4o"}, {}, "", 4_096),
+        ({"model": "qwen", "effort": "low"}, {}, "low", 32_768),
+        ({"effort": "low", "reply_tokens_max": 9}, {"model": "gpt-4o"}, "", 9),
+        ({"effort": ""}, {}, "", 32_768),
+    ],
+)
+async def test_a_model_thinks_hard_where_it_can(
+    provider: Provider, settings: dict[str, Any], request_: dict[str, Any], effort: str, limit: int
+) -> None:
+    """The default effort goes only to requests that accept it, and the token limit leaves room for it."""
+    async with connect(provider, **settings) as tester:
+        await ask(tester, **request_)
+    assert (provider.requests[0].get("reasoning_effort", ""), provider.requests[0]["max_tokens"]) == (effort, limit)
+
+
+async def test_a_reply_that_is_all_thinking_is_an_error(tasks: Tasks, provider: Provider) -> None:
+    """An empty reply that the token limit has cut short is charged, and fails the task with advice."""
+    incomplete = {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}, "output": []}
+    provider.script += [events({"reasoning_content": "hm"}, finish_reason="length"), web.json_response(incomplete)]
+    for call in (lambda: current_context().llm.chat("hi", stream=True), lambda: current_context().llm.respond("hi")):
+        with pytest.raises(ModelRefusal, match="32,768 tokens on thinking"):
+            await tasks.call(call)
+    assert (provider.requests[1]["reasoning"], tasks.tokens_used["ann"] > TOKENS) == ({"effort": "high"}, True)
 
 
 async def test_caching_is_opt_in_and_per_user_and_request(tester: AppTester, provider: Provider) -> None:
@@ -138,7 +173,7 @@ async def test_respond(tasks: Tasks, provider: Provider, stream: bool) -> None:
         assert (reply.parsed, reply.reasoning, reply.citations) == (City(name="Oslo"), "hm", [source])
         assert (reply.id, reply.output, reply.finish_reason) == ("r1", output, "stop")
     (request,) = provider.requests
-    assert (request["max_output_tokens"], request["text"]["format"]["name"]) == (1024, "City")
+    assert (request["max_output_tokens"], request["text"]["format"]["name"]) == (32_768, "City")
     assert (tasks.tokens_used["ann"], tasks.output) == (TOKENS, [text] * stream)
 
 
@@ -280,7 +315,7 @@ async def test_a_call_is_a_span(tester: AppTester, provider: Provider, monkeypat
         "operation.name": "chat",
         "provider.name": "openai",
         "request.model": "gpt-5.2",
-        "request.max_tokens": 1024,
+        "request.max_tokens": 32_768,
         "request.temperature": 0.5,
         "response.id": "r1",
         "response.model": "gpt-5.2-x",

@@ -42,7 +42,7 @@ async def test_calls_are_charged_once_and_the_key_ends_with_the_block(tasks: Tas
     assert (tasks.tokens_used["ann"], provider.authorization) == (3 * TOKENS, f"Bearer {KEY}")
     assert provider.requests[1] == CHAT | {
         "stream": True,
-        "max_tokens": 1024,
+        "max_tokens": 32_768,
         "stream_options": {"include_usage": True},
     }
 
