@@ -17,6 +17,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import check_value_size
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.payloads import to_json, to_plain
+from worker_agent.sdk import stored_models
 from worker_agent.sdk.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 
 LISTED_ERRORS_MAX = 10_000
@@ -112,19 +113,48 @@ class ResultType(NamedTuple):
 
     decode: Callable[[str], Any] = json.loads
     is_annotated: bool = False
+    keeps_models: bool = False
+    """Whether `decode` also reads the form of `stored_models`."""
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> ResultType:
-        """Return the annotated return type of a function, or plain JSON if it has none."""
+        """Return the annotated return type of a function. What it does not describe is plain JSON or a model."""
         try:
-            hint = _return_hint(function)
-            return cls() if hint is Any else cls(_result_decoder(hint), is_annotated=True)
-        except (NameError, AttributeError, TypeError, SyntaxError, pydantic.PydanticUserError):
-            return cls(is_annotated=True)  # The type is unusable, so only plain JSON passes `store`.
+            hash(hint := _return_hint(function))
+        except (NameError, AttributeError, TypeError, SyntaxError):
+            hint = object  # The type is unusable, so only plain JSON and models pass `store`.
+        return cls(partial(_decode_result, hint), hint is not Any, keeps_models=True)
 
     def store(self, value: object, what: str, bytes_max: int) -> tuple[str, Any]:
         """Return a value's JSON, and the value as a replay will see it. Raises InvalidRequest if it would be spoilt."""
-        text = encode(value, what, bytes_max, converts_keys=self.is_annotated)
+        errors = []
+        for is_packed in self._forms(value):
+            try:
+                return self._store(value, is_packed, what, bytes_max)
+            except InvalidRequest as error:
+                errors.append(error)
+        raise errors[0]
+
+    def _forms(self, value: object) -> list[bool]:
+        """Return in which order to try storing a value with its classes (True) and by its annotation (False)."""
+        try:
+            models = list(stored_models.models_in(value)) if self.keeps_models else []
+        except RecursionError:
+            models = []
+        if not models or not self.is_annotated:
+            return [bool(models)]
+        # An annotation survives the renaming of a class. But validation marks all fields as set, and a provider's SDK,
+        # whose models allow extra fields, would then send them back as nulls.
+        return [True, False] if any(each.model_extra is not None for each in models) else [False, True]
+
+    def _store(self, value: object, is_packed: bool, what: str, bytes_max: int) -> tuple[str, Any]:
+        try:
+            stored = stored_models.pack(value) if is_packed else value
+        except RecursionError:
+            stored = value  # `encode` refuses it.
+        text = encode(stored, what, bytes_max, converts_keys=self.is_annotated)
+        if self.keeps_models and not is_packed and text.startswith(stored_models.PREFIX):
+            text = f'{stored_models.PREFIX}null,"value":{text}}}'
         try:
             restored = self.decode(text)
             if not self.is_annotated or _is_same(restored, value):
@@ -133,6 +163,21 @@ class ResultType(NamedTuple):
         except ValueError as error:
             problem = first_problem(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+
+
+def _decode_result(hint: Any, text: str) -> Any:
+    if text.startswith(stored_models.PREFIX):
+        return stored_models.unpack(text, _step_decoder)
+    return _step_decoder(hint)(text)
+
+
+@lru_cache(1024)
+def _step_decoder(hint: Any) -> Callable[[str], Any]:
+    """Like `_result_decoder`, but read plain JSON for a type that pydantic cannot use."""
+    with contextlib.suppress(NameError, AttributeError, TypeError, pydantic.PydanticUserError):
+        if hint not in (Any, object):
+            return _result_decoder(hint)
+    return json.loads
 
 
 def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:

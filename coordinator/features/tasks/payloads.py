@@ -15,6 +15,8 @@ from coordinator.features.tasks.pacing import Pace, current_pace
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _LONG_BITS = 256
 """Writing a longer integer costs as much as several items."""
+_NUMPY = {"b": bool, "i": int, "u": int, "f": float}
+"""The types that stand for NumPy's scalars, by their kind."""
 
 
 def to_json(value: object, *, converts_keys: bool = False) -> str:
@@ -76,6 +78,9 @@ class _Converter:
         if isinstance(value, set | frozenset):  # Sorted, because its order differs between processes.
             self.own_forms += 1
             return sorted(self.convert(list(value), converts_keys), key=_encode)
+        if type(value).__module__ == "numpy" and getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY:
+            self.own_forms += 1
+            return self.convert(_NUMPY[value.dtype.kind](value), converts_keys)
         # Pydantic would use up an iterator, and replace a secret with asterisks.
         if not isinstance(value, float | Iterator | type) and not hasattr(value, "get_secret_value"):
             from pydantic_core import to_jsonable_python
