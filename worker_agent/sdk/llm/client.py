@@ -271,17 +271,32 @@ class Llm:
 
         Otherwise a task that makes more calls at once than a limit admits would pay repeatedly and never finish.
         """
+
+        def finish() -> None:
+            self._unfinished.discard(finished)
+            finished.set()
+
+        async def wait_for_others() -> None:
+            finish()
+            for other in list(self._unfinished):
+                await other.wait()
+
+        async def call() -> dict[str, Any]:
+            try:
+                return await function()
+            except ModelError as error:
+                if error.is_rate_limit:  # Inside the step, because a call that begins after a failure makes it final.
+                    await wait_for_others()
+                raise
+
         self._unfinished.add(finished := asyncio.Event())
         try:
-            try:
-                return await self._replay.step(identity, function, ResultType())
-            finally:
-                self._unfinished.remove(finished)
-                finished.set()
-        except (Throttled, ModelError) as error:
-            while self._unfinished and (isinstance(error, Throttled) or error.is_rate_limit):
-                await next(iter(self._unfinished)).wait()
+            return await self._replay.step(identity, call, ResultType())
+        except Throttled:
+            await wait_for_others()
             raise
+        finally:
+            finish()
 
 
 def _schema(form: type[BaseModel]) -> dict[str, Any]:

@@ -478,10 +478,13 @@ class Replay:
                     self.check()
                     if step.cached_calls and not find_outage(error):  # A reply may be the cause.
                         self.journal.revise(step.cached_calls, [])
-                        await self.writer.flush()
                     raise
                 self.check()
                 return value
+        except (Exception, Throttled):
+            if step.cached_calls:  # The attempt may end before their own write.
+                await self.writer.flush()
+            raise
         finally:
             call.output = to_ranges(step.output)
 

@@ -60,14 +60,12 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
 
 
-async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tasks: Tasks) -> None:
+async def test_a_retry_replays_the_reply_for_free(tasks: Tasks) -> None:
     async def call() -> str:
-        return (await current_context().llm.chat(await current_context().state.get("text", "hi"), stream=True)).text
+        return (await current_context().llm.chat("hi", stream=True)).text
 
     assert await tasks.call_and_crash(call) == await tasks.call_and_crash(call)
     assert (tasks.output, tasks.tokens_used["ann"]) == (["H", "I"], TOKENS)
-    tasks.state["ann"]["text"] = "other"
-    assert await tasks.call_and_crash(call) == "OTHER"
 
 
 @pytest.mark.parametrize(

@@ -176,12 +176,18 @@ async def test_calls_beside_a_429_keep_their_replies(tasks: Tasks, provider: Pro
     """Otherwise a task that makes more calls at once than the provider admits would never finish."""
 
     async def handler() -> Any:
-        return await asyncio.gather(*map(current_context().llm.chat, "abc"))
+        async def ask(text: str) -> Any:
+            async with places:
+                return await current_context().llm.chat(text)
+
+        places = asyncio.Semaphore(2)
+        return await asyncio.gather(*map(ask, "abcd"))
 
     provider.script.append(failure(429))
     with pytest.raises(ModelOutage):
         await tasks.call(handler, task_id="t")
-    assert ([each.text for each in await tasks.call(handler, task_id="t")], len(provider.requests)) == (list("ABC"), 4)
+    assert [each.text for each in await tasks.call(handler, task_id="t")] == list("ABCD")
+    assert [each["messages"][0]["content"] for each in provider.requests].count("b") == 1
 
 
 async def test_a_program_gets_the_error_before_its_task(tasks: Tasks, provider: Provider) -> None:

@@ -11,7 +11,7 @@ import requests
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import TOKENS, Provider, events, failure
-from worker_agent import current_context
+from worker_agent import Throttled, current_context
 from worker_agent.sdk.errors import Outage
 from worker_agent.sdk.invoke import invoke
 
@@ -78,3 +78,19 @@ async def test_only_a_whole_reply_is_recorded(tasks: Tasks, provider: Provider) 
     for _ in range(3):
         await interrupted(tasks, lambda text: with_httpx(provider.url, chat(text, True)), "ab")
     assert len(provider.requests) == 4
+
+
+async def test_a_step_that_its_quota_interrupts_keeps_its_replies(tasks: Tasks, provider: Provider) -> None:
+    """Otherwise an agent that needs more than one allowance would never finish."""
+
+    def agent() -> None:
+        with httpx.Client() as client:
+            for text in "ab":
+                client.post(f"{provider.url}/chat/completions", json=chat(text, False) | {"max_tokens": 50})
+
+    tasks.token_budgets["ann"] = 60
+    with pytest.raises(Throttled):
+        await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
+    tasks.token_budgets.clear()
+    await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
+    assert len(provider.requests) == 2
