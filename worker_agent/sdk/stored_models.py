@@ -51,8 +51,8 @@ def unpack(text: str, decoder: Callable[[Any], Callable[[str], Any]]) -> Any:
         elif shape and len(shape) == 1:
             return decoder(_find_class(shape[0]))(to_json(plain))
         elif shape:
-            name, inner, given, extra = shape
-            return _construct(_find_class(name), restore(plain, inner), given, extra)
+            name, inner, *names = shape
+            return _construct(_find_class(name), restore(plain, inner), *names)
         return plain
 
     stored = json.loads(text)
@@ -78,12 +78,13 @@ def _pack_model(model: BaseModel) -> tuple[Any, Shape]:
     values = extra | {
         key: value
         for key, value in vars(model).items()
-        if (is_open or not fields[key].exclude if key in fields else isinstance(value, str))  # Such as `_request_id`.
+        if (is_open or not fields[key].exclude if key in fields else type(value) in _SCALARS)  # Such as `_request_id`.
     }
     if not _is_exact(values):  # Only validation brings back a date or an enum.
         return model, [name]
     plain, inner = _pack(values)
-    return plain, [name, inner, sorted(model.model_fields_set), list(extra)]
+    absent = [key for key in fields if key not in vars(model)]  # LiteLLM deletes empty fields.
+    return plain, [name, inner, sorted(model.model_fields_set), list(extra), absent]
 
 
 def _is_exact(value: object) -> bool:
@@ -95,16 +96,22 @@ def _is_exact(value: object) -> bool:
     return type(value) in _SCALARS or isinstance(value, BaseModel)
 
 
-def _construct(kind: type[BaseModel], values: dict[str, Any], given: list[str], extra: list[str]) -> BaseModel:
+def _construct(
+    kind: type[BaseModel], values: dict[str, Any], given: list[str], extra: list[str], absent: list[str]
+) -> BaseModel:
     fields, others = kind.model_fields, {key: values.pop(key) for key in extra}
     unknown = [key for key in values if key not in fields and key in given]
     for key, field in fields.items():
-        if key not in values and (field.is_required() or unknown):  # A renamed field must not take its default.
+        if (
+            key not in values and key not in absent and (field.is_required() or unknown)
+        ):  # A renamed field must not take its default.
             raise ValueError(f"{kind.__name__} was stored without its field {key!r}")
     values = {key: value for key, value in values.items() if key not in unknown}
     # The SDKs override this method with one that would convert the values again.
     model: BaseModel = vars(BaseModel)["model_construct"].__func__(kind, set(given) - set(unknown), **values)
     vars(model).update(values)
+    for key in absent:
+        vars(model).pop(key, None)
     if model.__pydantic_extra__ is not None:
         object.__setattr__(model, "__pydantic_extra__", others)
     return model

@@ -76,8 +76,8 @@ def test_a_confined_program_is_charged_through_the_proxy(client: ClusterClient, 
 
 
 @pytest.mark.full
-def test_another_client_is_throttled_and_charged_once(client: ClusterClient, provider: Provider) -> None:
-    provider.script.append(failure(429, retry_after="0.1"))
+def test_another_client_waits_out_an_outage_and_is_charged_once(client: ClusterClient, provider: Provider) -> None:
+    provider.script += [failure(429, retry_after="0.1") for _ in range(3)]  # The client retries twice.
     task = client.tasks.submit("ask_openai", {"failures": 2}, user="ola")
     assert task.result(WAIT_S) == "HI"
     assert ["429" in each.error for each in task.get().attempts] == [True, False, False]
@@ -93,14 +93,16 @@ def test_task_exceeding_its_quota_is_charged_once_per_call(client: ClusterClient
     assert settled_tokens(client, "bob") == 5 * TOKENS
 
 
-def test_a_429_pauses_the_whole_pool_and_uses_no_attempt(client: ClusterClient, provider: Provider) -> None:
-    provider.script.append(failure(429, retry_after="2"))
-    first = client.tasks.submit("ask", HI, user="cy", attempts_max=1)
-    refused = wait_until(lambda: [each for each in first.get().attempts if "429" in each.error], "it is refused")[0]
-    others = [client.tasks.submit("ask", HI, user=f"user{number}") for number in range(6)]
-    assert {task.result(WAIT_S)["text"] for task in (first, *others)} == {"HI"}
-    assert min(task.get().attempts[0].started_unix_ms for task in others) >= refused.started_unix_ms + 2_000
-    assert settled_tokens(client, "cy") == TOKENS
+def test_an_outage_is_waited_out_and_a_refusal_is_sent_once(client: ClusterClient, provider: Provider) -> None:
+    """The task waits as long as the provider asks, and then fails at once."""
+    provider.requests.clear()
+    provider.script += [failure(503, retry_after="2"), failure(400)]
+    task = client.tasks.submit("ask", HI, user="cy")
+    with pytest.raises(TaskFailed, match="HTTP 400"):
+        task.result(WAIT_S)
+    first, second = task.get().attempts
+    assert second.started_unix_ms >= first.started_unix_ms + 2_000
+    assert (len(provider.requests), settled_tokens(client, "cy")) == (2, 0)
 
 
 def test_throttling_does_not_repeat_output(client: ClusterClient, provider: Provider, portal: BlockingPortal) -> None:
@@ -173,7 +175,7 @@ def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient
     client.quotas.set("user", "eve", limits={"usd_per_day": 1})
     wait_until(lambda: client.quotas.usage("eve").accounts[0].limits.get("usd_per_day"), "the limit applies")
     provider.requests.clear()
-    for model, message in (("own", "usd_per_day of user 'eve' is 1, so 10.2"), ("nameless", "'nameless' is unknown")):
+    for model, message in (("own", "usd_per_day of user 'eve' is 1, so 40.9"), ("nameless", "'nameless' is unknown")):
         with pytest.raises(TaskFailed, match=message):
             client.tasks.submit("ask", {"request": {"messages": "hi", "model": model}}, user="eve").result(WAIT_S)
     assert not provider.requests
@@ -199,11 +201,15 @@ def test_a_call_that_blocks_the_event_loop_is_charged_and_holds_the_next_task(cl
 
 
 @pytest.mark.campaign
-def test_the_stream_of_a_killed_worker_is_charged_what_it_used(cluster: LocalCluster, client: ClusterClient) -> None:
+def test_the_stream_of_a_killed_worker_is_charged_what_it_used(
+    cluster: LocalCluster, client: ClusterClient, provider: Provider
+) -> None:
     task = client.tasks.submit("stall", user="kim")
     assert list(islice(task.stream(WAIT_S), 4)) == STALLED_WORDS
+    provider.script.append(failure(400))  # A lost machine uses no attempt, so this ends the task.
     cluster.kill(worker := task.get().attempts[0].instance_id)
     cluster.restart(worker)
     wait_for_instances(cluster)
+    task.wait(WAIT_S)
     assert STALLED_TOKENS - 4 <= settled_tokens(client, "kim") <= STALLED_TOKENS
     assert [total.calls for total in client.quotas.history(user="kim")] == [1]

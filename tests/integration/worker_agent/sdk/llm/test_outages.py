@@ -15,6 +15,7 @@ import requests
 from aiohttp import web
 
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
+from tests.integration.worker_agent.sdk.llm.test_other_clients import openai_agent, pydantic_agent
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import HI, Provider, failure, sse, stream_of
 from worker_agent import PermanentError, current_context
@@ -170,6 +171,33 @@ async def test_a_fallback_works_after_a_429(tasks: Tasks, provider: Provider) ->
     reply = {"choices": [{"message": {"role": "assistant", "content": "HI"}}]}
     provider.script += [failure(429, retry_after="200"), web.json_response(reply)]
     assert await tasks.call(lambda: first.with_fallbacks([second]).invoke("hi").content) == "HI"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("build", [pydantic_agent, openai_agent])
+async def test_a_frameworks_error_is_classified(tasks: Tasks, provider: Provider, build: Any) -> None:
+    """It does not matter how a framework wraps the client's error."""
+    async with openai.AsyncOpenAI(base_url=provider.url, max_retries=0) as client:
+        provider.script += [failure(400), failure(503, retry_after="7"), stream_of({"error": {"message": "no"}})]
+        assert isinstance(await ending(tasks, build(client, False)), ModelRefusal)
+        assert (await ending(tasks, build(client, False))).delay_s == 7
+        assert isinstance(await ending(tasks, build(client, True)), ModelOutage)
+
+
+@pytest.mark.full
+async def test_a_failed_response_is_an_outage(tasks: Tasks, provider: Provider) -> None:
+    """The client does not raise for this event, but the OpenAI Agents SDK does."""
+    from agents import Agent, OpenAIResponsesModel, RunConfig, Runner
+
+    async def stream() -> None:
+        async with openai.AsyncOpenAI(base_url=provider.url) as client:
+            agent = Agent("a", model=OpenAIResponsesModel("gpt-5.2", client))
+            async for _ in Runner.run_streamed(agent, "", run_config=RunConfig(tracing_disabled=True)).stream_events():
+                pass
+
+    response = {"status": "failed", "output": [], "error": {"code": "server_error", "message": "no"}}
+    provider.script.append(stream_of({"type": "response.failed", "response": response}))
+    assert isinstance(await ending(tasks, stream), ModelOutage)
 
 
 async def test_calls_beside_a_429_keep_their_replies(tasks: Tasks, provider: Provider) -> None:

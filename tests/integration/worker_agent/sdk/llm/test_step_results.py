@@ -70,6 +70,7 @@ MESSAGES = [
     AIMessage("", tool_calls=[{"name": "a", "args": {}, "id": "1"}]),
     ToolMessage("done", tool_call_id="1", artifact=Visit(city=City(name="Oslo"), at=datetime(2026, 1, 1, tzinfo=UTC))),
 ]
+del MESSAGES[0].name  # As LiteLLM does with empty fields.
 
 
 def annotated() -> dict[str, list[BaseMessage]]:
