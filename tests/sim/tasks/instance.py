@@ -19,6 +19,7 @@ from tests.sim.tasks.scripts import CATALOG, POOL, SIGNALS, Script
 from tests.sim.tasks.worker import Worker
 from worker_agent.sdk.runtime import (
     Activity,
+    Append,
     Changes,
     JournalEntry,
     LogChange,
@@ -50,7 +51,7 @@ class Instance(Process):
         self.connections: dict[str, Connection] = {}
         lease_s, suspect_s = world.config.tasks.lease_s, world.config.session.suspect_s
         self.holder = Holder(self, Random(world.rng.random()), lease_s, suspect_s, self._start)
-        status = dispatch_pb2.InstanceStatus(slots=slots, health="healthy")
+        status = dispatch_pb2.InstanceStatus(slots=slots, health="healthy", app_version=world.rng.choice("ab"))
         self.holder.offer(dispatch_pb2.PoolOffer(pool=POOL, task_names=sorted(CATALOG.tasks), status=status), slots)
         self.spawn(self._run)
 
@@ -183,10 +184,10 @@ class Handler:
         self._journal = {each.key: each.value for each in entries if each.kind == "step"}
         shown = visible((each.kind, each.value) for each in entries if each.kind != "step")
         if void := [index for index, value in shown.items() if value.split()[0] not in self._journal]:
-            self.link.append([JournalEntry("retraction", value=json.dumps(void))])
+            self.link.append(Append([JournalEntry("retraction", value=json.dumps(void))]))
 
     async def _record(self, key: str, value: str = "") -> None:
-        await (self.link.append([JournalEntry("step", key, value=value)]) or asyncio.sleep(0))
+        await (self.link.append(Append([JournalEntry("step", key, value=value)], is_progress=True)) or asyncio.sleep(0))
         self._journal[key] = value
         self._oracle.acked.add((self._id, key))
 
@@ -217,7 +218,7 @@ class Handler:
                 await link.confirm()
                 self._oracle.on_step(self._held, key, link.is_confirmed)
                 for number in range(self._world.outputs_per_step):
-                    link.append([JournalEntry("output", value=f"{key} {number} {attempt}")])
+                    link.append(Append([JournalEntry("output", value=f"{key} {number} {attempt}")]))
                     await asyncio.sleep(value / self._world.outputs_per_step)
                 await self._record(key, str(attempt))
             case "count" | "append" if script.user and not is_committed:
@@ -238,6 +239,8 @@ class Handler:
                 await self._listen(key, value)
             case "fail" if attempt == 1:
                 raise _Ended("FAILED")
+            case "outage" | "pause" if attempt <= 4 and self._world.rng.random() < 0.7:
+                raise _Ended("OUTAGE" if kind == "outage" else "PAUSED")
             case "reject":
                 raise _Ended("REJECTED")
             case "call" | "submit" | "tell":

@@ -104,7 +104,8 @@ class Oracle:
         assert old.state not in FINAL_STATES or old.state == task.state, f"{task.id} ended twice"
         assert not (old.cancel_requested and task.state == SUCCEEDED and not task.taker_id), f"{task.id} was cancelled"
         assert not (task.wait.is_committed and row.line), f"{task.id} holds its line at a commit point"
-        known.was_interrupted |= task.interruptions > 0
+        assert not (task.pauses and task.HasField("wait") and row.line), f"{task.id} holds its line while it is paused"
+        known.was_interrupted |= task.interruptions > 0 or task.pauses > 0
         if old.state != task.state:
             error = task.attempts[-1].error if task.attempts else ""
             self._kernel.note(f"{task.id} (script {known.script.label}) is {state_name(task.state)} {error}")
@@ -210,7 +211,7 @@ class Oracle:
         assert found == Counter(expected), (
             f"{user}: extra {found - Counter(expected)}, lost {Counter(expected) - found}"
         )
-        # A delay or an interruption costs a task its place, and a chat may take messages from behind a turn.
+        # A delay, a pause or an interruption costs a task its place, and a chat may take messages from behind a turn.
         firsts = list(dict.fromkeys(mark.split()[0] for mark in marks))
         for name in ("chat", "turn"):
             lined = [

@@ -80,6 +80,7 @@ class Scripts(list[Script]):
             if rng.random() < 0.12:
                 script.deadline_s, is_simple = script.delay_s + rng.choice((0.3, 3, 20)), True
         kinds = ["step", "step", "step", "count", "append", "commit", "sleep", "fail"] + ["take"] * 4 * (name == "chat")
+        kinds += [rng.choice(("outage", "pause"))]
         kinds += [] if is_simple else ["call", "call", "submit", "later", "schedule"]
         add(("append", None))  # So that the user's log shows the order of first commits.
         for kind in rng.choices(kinds, k=rng.randint(1, 5)):

@@ -116,6 +116,8 @@ class World(Kernel):
             node, dispatcher = worker.owners.node, worker.owners.node.dispatcher
             assert not any(dispatcher.resting.values()), f"{worker.id} still counts {dispatcher.resting}"
             assert not [name for name in dispatcher.usage() if not name.startswith("failures")], dispatcher.usage()
+            for obstacles in (pool.obstacles for pool in dispatcher.pools.values()):
+                assert not any(vars(obstacles).values()), f"{worker.id} keeps {vars(obstacles)}"
             assert not any(each.claims for each in dispatcher.instances.values()), "a claim is left"
             assert not any(map(worker.core.overlay.of, USERS)), "a write is still pending"
             for home in (home for owner in node.owners for home in owner.homes.values()):
