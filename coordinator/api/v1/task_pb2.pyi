@@ -1292,7 +1292,7 @@ class TaskUpdate(_message.Message):
     number: _builtins.int
     """The subscription."""
     waiting_reason: _builtins.str
-    """For a reader of output: the task has begun to wait for a provider, or was paused. See Task."""
+    """The task has begun to wait for a provider, or was paused. See Task."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
         """In order."""

@@ -75,6 +75,7 @@ class Survey:
     """Expiry in Unix milliseconds, by holder; empty without TLS."""
     queues: list[QueueSummary] = field(default_factory=list)
     queues_error: str = ""
+    lacks_hash_seed: bool = False
 
 
 def take_survey(session: Session) -> Survey:
@@ -83,6 +84,7 @@ def take_survey(session: Session) -> Survey:
     # With --address, a configuration that happens to be here may be another cluster's.
     config = (None if session.addresses and not session.config_path else session.load_config()) or ClusterConfig()
     survey = Survey(time.time_ns() // 1_000_000, raft=config.raft)
+    survey.lacks_hash_seed = bool(config.masters) and not config.tasks.hash_seed
     if credentials:
         ca_expires_ms = round(describe(credentials.files.ca).valid_until.timestamp() * 1_000)
         survey.local_certificates = {"the CA": ca_expires_ms, "this client": credentials.expires_ms}

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import builtins
 import json
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+import logging
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
 from dataclasses import replace
@@ -44,6 +45,9 @@ from coordinator.features.tasks.history import LogLine, OutputDecoder, Overview,
 from coordinator.features.tasks.payloads import to_json
 from coordinator.features.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 from coordinator.features.tasks.waits import new_signal
+
+OnWaiting = Callable[[str], object]
+_log = logging.getLogger(__name__)
 
 
 class TaskOptions(TypedDict, total=False):
@@ -115,24 +119,30 @@ class AsyncTaskHandle(Generic[Returned_co]):
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
             InvalidRequest: It has succeeded, but its result does not fit the function's return type.
         """
-        task = await self._wait(timeout_s)
+        task = await self._wait(timeout_s, _log.warning)
         text = await load_value(self._router.blobs(task.user), router.task_result(task))
         return cast(Returned_co, self._decode(text))
 
-    async def wait(self, timeout_s: float | None = None, *, load: bool = True) -> records.Task:
+    async def wait(
+        self, timeout_s: float | None = None, *, load: bool = True, on_waiting: OnWaiting = _log.warning
+    ) -> records.Task:
         """Wait for the task and return its final record, whatever the outcome.
 
         Args:
             timeout_s: How long to wait, in seconds. By default, without limit.
             load: Download large arguments and results. Otherwise they appear as `<blob ID, SIZE bytes>`.
+            on_waiting: Called with a line of text when the task begins to wait for a provider, or is paused. It must
+                not block. By default the line is logged as a warning.
 
         Raises:
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
-        task = await self._wait(timeout_s)
+        task = await self._wait(timeout_s, on_waiting)
         return from_proto(records.Task, await self._loaded(task) if load else task)
 
-    async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
+    async def stream(
+        self, timeout_s: float | None = None, *, on_waiting: OnWaiting = _log.warning
+    ) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes.
 
         A retry does not repeat output. If it or a crash makes values void that were already yielded, such as half of an
@@ -140,6 +150,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
 
         Args:
             timeout_s: How long to wait for the whole stream, in seconds. By default, without limit.
+            on_waiting: As for `wait`.
 
         Raises:
             TaskError: The task finished without a result.
@@ -160,6 +171,8 @@ class AsyncTaskHandle(Generic[Returned_co]):
                 for output in response.output:
                     for item in decoder.decode(output):
                         yield item
+                if response.waiting_reason:
+                    on_waiting(router.waiting_line(self.id, response))
                 if response.HasField("task"):
                     router.task_result(response.task)
                     return
@@ -221,11 +234,11 @@ class AsyncTaskHandle(Generic[Returned_co]):
         """
         await self._router.signal(self.id, new_signal(name, value, idempotency_key))
 
-    async def _wait(self, timeout_s: float | None) -> task_pb2.Task:
+    async def _wait(self, timeout_s: float | None, on_waiting: OnWaiting) -> task_pb2.Task:
         if timeout_s is None:
-            return await self._router.wait(self.id)
+            return await self._router.wait(self.id, on_waiting)
         async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
-            return await self._router.wait(self.id)
+            return await self._router.wait(self.id, on_waiting)
 
     async def _loaded(self, task: task_pb2.Task) -> task_pb2.Task:
         if split_reference(task.arguments) or split_reference(task.result):

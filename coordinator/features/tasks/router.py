@@ -52,6 +52,11 @@ IN_DOUBT_S = 50.0
 so its HTTP callers could not repeat them safely."""
 
 
+def waiting_line(task_id: str, update: task_pb2.TaskUpdate) -> str:
+    """Say why a task is waiting."""
+    return f"task {task_id} is waiting: {update.waiting_reason}"
+
+
 def task_result(task: Task) -> str:
     """Return a finished task's result as it is stored. Raises TaskFailed, TaskCancelled or TaskExpired."""
     if task.state == task_pb2.TASK_STATE_SUCCEEDED:
@@ -323,10 +328,12 @@ class TaskRouter:
         """Buffer a signal for a task. Raises TaskNotFound, TaskFinished or TooManySignals."""
         await self.call(task_id, "SignalTask", task_pb2.SignalTaskRequest(id=task_id, signal=signal))
 
-    async def wait(self, task_id: str) -> Task:
+    async def wait(self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None) -> Task:
         """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
         async with aclosing(self._follow(task_id, None)) as updates:
-            return (await anext(updates)).task
+            while not (update := await anext(updates)).HasField("task"):
+                on_waiting(waiting_line(task_id, update))
+            return update.task
 
     def stream(
         self, task_id: str, after: task_pb2.TaskOutput | None = None

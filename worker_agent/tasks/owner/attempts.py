@@ -59,7 +59,7 @@ from worker_agent.state.writes import Accept, Refuse
 from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
 from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
 from worker_agent.tasks.dispatcher.queues import Phase
-from worker_agent.tasks.owner import admission, letters, lifecycle, lines
+from worker_agent.tasks.owner import admission, letters, lifecycle, lines, queries
 from worker_agent.tasks.owner.lines import LiveTask
 from worker_agent.tasks.owner.requests import CheckChild, Watch
 from worker_agent.tasks.owner.rows import LINES, OUTPUTS, RELATIVES, RETRACTIONS, ROW_BYTES, STEPS, log_prefix
@@ -284,11 +284,21 @@ class Attempt(Claim):
                 lifecycle.wake(task, now_ms)
             if result.steps_aside or result.wait.is_committed or task.pauses:
                 lines.leave(entry, task.outputs)
-            held_up = islice(entry.line.tasks, lines.SEARCHED_MAX) if entry.line and task.outage_unix_ms else [entry]
-            for each in held_up:
-                owner.notify(home, each.id)
+            owner.notify(home, task.id)
         owner.place(home, row)
+        if task.state == lifecycle.WAITING and (task.outage_unix_ms or task.pauses):
+            self._tell_of_obstacle()
         self.pool.after_end(self, result)
+
+    def _tell_of_obstacle(self) -> None:
+        """Wake the readers of this task, of the tasks in line behind it, and of its ancestors."""
+        owner, line, row = self.owner, self.entry.line, self.row
+        for each in islice(line.tasks, lines.SEARCHED_MAX) if line else [self.entry]:
+            owner.notify(self.home, each.id)
+        for _ in range(queries.RELATIVES_DEPTH_MAX):
+            if not row.task.caller_id or (caller := owner.row(self.home, row.task.caller_id)) is None:
+                return
+            owner.notify(self.home, (row := caller).task.id)
 
     def _has_ended(self, task_id: str) -> bool:
         """Return whether an awaited task is known to have ended, as it may have while the handler was leaving."""

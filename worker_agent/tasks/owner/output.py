@@ -64,7 +64,11 @@ class Follower:
         if self._after is not None:
             self._wake(self)
         elif not self._is_ending:
+            told = self._obstacle
             self.pull(TaskUpdate())
+            if self._obstacle != told:
+                self._obstacle = told
+                self._wake(self)
 
     def on_output(self) -> None:
         """Take note of output that has just arrived."""
@@ -127,7 +131,7 @@ class Follower:
             else:
                 if task.id not in self._watched:
                     self._watch({task.id, self._source_id or task.id})
-                if self._after is not None and (obstacle := queries.obstacle(self._owner, task)) != self._obstacle:
+                if (obstacle := queries.obstacle(self._owner, task)) != self._obstacle:
                     update.waiting_reason, self._obstacle = obstacle, obstacle or self._obstacle
                 return
 

@@ -46,6 +46,8 @@ INDEXED_STATES = {
 LIST_SLICE_BYTES = 256 << 10
 """A listing yields after this much, counting 4 KiB for each row besides its size."""
 WAITS_LISTED = 5
+RELATIVES_DEPTH_MAX = 3
+"""A caller learns of the outages and pauses of descendants down to this level."""
 _NEWEST = 1 << 55
 Candidate = tuple[int, Home, str]
 """A task's sequence, home and id."""
@@ -85,9 +87,14 @@ def _explain(owner: Owner, row: TaskRow) -> Task:
     return task
 
 
-def obstacle(owner: Owner, task: Task) -> str:
+def obstacle(owner: Owner, task: Task, depth: int = 0) -> str:
     """Describe the outage or the pause that holds a task up, or return "". The text changes only with the cause."""
     entry = owner.entries.get(task.id)
+    awaited = entry.attempt.awaited if entry and entry.attempt else task.wait.children
+    for child_id in itertools.islice(awaited, WAITS_LISTED) if awaited and depth < RELATIVES_DEPTH_MAX else ():
+        child = owner.row(owner.gate_of(task.id), child_id)  # Only the same user's.
+        if child and (reason := obstacle(owner, child.task, depth + 1)):
+            return f"it awaits task {child_id}: {reason}"
     if entry is None or entry.attempt:
         return ""
     if entry.line and (head := entry.line.head) is not entry and head.is_in_outage:
@@ -102,6 +109,8 @@ def obstacle(owner: Owner, task: Task) -> str:
 
 def waiting_reason(owner: Owner, task: Task) -> str:
     """Explain why an unfinished task is not making progress, or return "" if it is."""
+    if reason := obstacle(owner, task):
+        return reason
     entry = owner.entries.get(task.id)
     if entry and (attempt := entry.attempt):
         if attempt.report.wait.until_unix_ms:
@@ -111,8 +120,6 @@ def waiting_reason(owner: Owner, task: Task) -> str:
         return (
             "" if attempt.instance.wake else f"instance {attempt.instance.id} is disconnected; its lease has not ended"
         )
-    if reason := obstacle(owner, task):
-        return reason
     if task.state == lifecycle.TAKEN:
         return f"task {task.taker_id} has taken it into its turn"
     if task.HasField("wait"):

@@ -6,6 +6,7 @@ import importlib
 import json
 import sys
 import threading
+import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
@@ -16,10 +17,12 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
-from coordinator.features.tasks.cli.conversation import ReplyPrinter, WaitNotices, read_line
+from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
 from coordinator.features.tasks.cli.options import arguments_option
+from coordinator.features.tasks.cli.tasks import NOTICE_AFTER_S
 from coordinator.features.tasks.client import TaskHandle, TasksClient
 from coordinator.features.tasks.history import Retraction
+from coordinator.features.tasks.model import CAUSE
 
 POLL_S = 0.2
 """After this long without output, look whether the turn waits for a signal."""
@@ -84,6 +87,10 @@ def _parameters(tasks: TasksClient, name: str, given: dict[str, Any]) -> list[st
     return chosen
 
 
+class _Notice(NamedTuple):
+    line: str
+
+
 class _Question(NamedTuple):
     task_id: str
     task_name: str
@@ -100,7 +107,7 @@ class _Turn:
         self._handle = handle
         self._printer = printer
         self._output = SimpleQueue[Any]()
-        self._notices = WaitNotices(printer.note)
+        self._notice_s = time.monotonic() + NOTICE_AFTER_S
 
     def run(self) -> str:
         """Show the reply and return its text, or "" if the turn is left waiting. Raises CoordinatorError."""
@@ -118,7 +125,7 @@ class _Turn:
     def _stream(self) -> None:
         try:
             with suppress(CoordinatorError):  # `result` reports it.
-                for value in self._handle.stream():
+                for value in self._handle.stream(on_waiting=lambda line: self._output.put(_Notice(line))):
                     self._output.put(value)
         finally:
             self._output.put(_END)
@@ -141,6 +148,8 @@ class _Turn:
                 return True
             if isinstance(value, Retraction):
                 self._printer.retract()
+            elif isinstance(value, _Notice):
+                self._printer.note(value.line)
             else:
                 self._printer.show(value)
 
@@ -155,8 +164,10 @@ class _Turn:
             if sent.isdisjoint(wait.signals):
                 questions += [_Question(task.id, task.name, each, wait.until_unix_ms) for each in wait.signals]
             task_ids += [each for each in (task.taker_id, *wait.children) if each and each not in task_ids]
-            if not (wait.signals or wait.children):
-                self._notices.observe(task)
+            is_explained = wait.signals or wait.children or CAUSE in task.waiting_reason
+            if task.waiting_reason and not is_explained and time.monotonic() > self._notice_s:
+                self._notice_s = float("inf")
+                self._printer.note(f"task {task.id} is waiting: {task.waiting_reason}")
         return questions
 
     def _answer(self, question: _Question) -> bool:

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
-import time
-from collections.abc import Callable
 
-from coordinator.api import records
 from coordinator.common.console.output import echo, json_text, multiline, safe
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.model import CAUSE
 from coordinator.features.tasks.waits import parse_value
 
-NOTICE_AFTER_S = 3.0
-"""How long to wait before saying why a task has not finished."""
 _ANSWERS = {"y": "true", "yes": "true", "n": "false", "no": "false"}
 
 
@@ -69,23 +63,6 @@ class ReplyPrinter:
             except InvalidRequest:  # As a string, a mistyped "no" would be true.
                 self.note("that is not y, n or JSON; put text in double quotes")
         return ""
-
-
-class WaitNotices:
-    """Says why a task waits: at once for each cause of an outage or a pause, and otherwise once after a while."""
-
-    def __init__(self, note: Callable[[str], None]) -> None:
-        self._note = note
-        self._causes: set[str] = set()
-        self._due_s = time.monotonic() + NOTICE_AFTER_S
-
-    def observe(self, task: records.Task) -> None:
-        """Take a fresh record of the task, or of one that it awaits."""
-        cause = task.waiting_reason.partition(CAUSE)[2]
-        if cause not in self._causes if cause else task.waiting_reason and time.monotonic() > self._due_s:
-            self._causes.add(cause)
-            self._due_s = float("inf")
-            self._note(f"task {task.id} is waiting: {task.waiting_reason}")
 
 
 def read_line(prompt: str) -> str:

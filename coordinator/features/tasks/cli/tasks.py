@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from contextlib import suppress
+from functools import partial
 from typing import Any, Unpack
 
 import click
@@ -14,9 +15,7 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, TaskError
-from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.cli import formatting
-from coordinator.features.tasks.cli.conversation import WaitNotices
 from coordinator.features.tasks.cli.options import (
     arguments_option,
     duration_option,
@@ -27,12 +26,12 @@ from coordinator.features.tasks.cli.options import (
 )
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
-from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY, STATES, state_name
+from coordinator.features.tasks.model import CAUSE, FINAL_STATES, ON_BUSY, STATES, state_name
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import parse_value
 
-POLL_S_MIN, POLL_S_MAX = 0.25, 2.0
-"""How often a caller that waits looks for the reason."""
+NOTICE_AFTER_S = 3.0
+"""How long to wait before saying why a task has not finished."""
 
 _wait_timeout_option = duration_option(
     "--wait-timeout",
@@ -127,22 +126,24 @@ def _check_follow(session: Session, follow: bool) -> None:
 
 
 def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow: bool) -> int:
-    ended = threading.Event()
-    threading.Thread(target=_explain_waits, args=(session.client(TasksClient), handle.id, ended), daemon=True).start()
+    note = partial(echo, err=True)
+    notice = threading.Timer(NOTICE_AFTER_S, _explain_wait, [handle])
+    notice.daemon = True
+    notice.start()
     try:
         if follow:
             with suppress(TaskError):  # Reported below.
-                for value in handle.stream(timeout_s or None):
+                for value in handle.stream(timeout_s or None, on_waiting=note):
                     if isinstance(value, Retraction):
                         echo(formatting.retraction_text(value), err=True)
                     else:
                         echo(formatting.value_text(value))
-        task = handle.wait(timeout_s or None)
+        task = handle.wait(timeout_s or None, on_waiting=note)
     except KeyboardInterrupt:
         echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)
         raise
     finally:
-        ended.set()
+        notice.cancel()
     text, exit_status = "", 0
     try:
         text = formatting.value_text(json.loads(task_result(to_proto(task))))
@@ -153,13 +154,10 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
     return exit_status
 
 
-def _explain_waits(client: TasksClient, task_id: str, ended: threading.Event) -> None:
-    notices, backoff = WaitNotices(lambda line: echo(line, err=True)), Backoff(POLL_S_MIN, POLL_S_MAX)
-    while not ended.wait(backoff.next_s()):
-        with suppress(CoordinatorError):
-            notices.observe(task := client.handle(task_id).get(load=False))
-            for child_id in task.wait.children[:1]:
-                notices.observe(client.handle(child_id).get(load=False))
+def _explain_wait(handle: TaskHandle) -> None:
+    with suppress(CoordinatorError):
+        if (reason := handle.get(load=False).waiting_reason) and CAUSE not in reason:  # Those are told at once.
+            echo(f"task {handle.id} is waiting: {reason}", err=True)
 
 
 @tasks.command("list")

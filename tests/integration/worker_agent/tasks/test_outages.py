@@ -11,6 +11,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.errors import TimedOut
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.test_gateway import clusterctl
@@ -129,7 +130,7 @@ def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: Local
     next(task.stream(WAIT_S))
     worker.request_stop()
     wait_until(lambda: cluster.client().pools.list()[0].instances[0].excluded_reason == "draining", "it is stopping")
-    with pytest.raises(TimeoutError):  # This is longer than `stop_grace_s`.
+    with pytest.raises(TimedOut):  # This is longer than `stop_grace_s`.
         task.wait(0.5)
     flag.touch()
     assert worker.wait()

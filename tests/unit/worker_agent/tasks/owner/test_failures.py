@@ -160,13 +160,14 @@ def test_retries_leave_half_of_the_slots_to_others_and_are_no_demand(fleet: Flee
     assert fleet.metrics()["queue_depth"] == 7
 
 
-def test_callers_are_told_of_an_outage_once(fleet: Fleet) -> None:
+@pytest.mark.parametrize("after", [TaskOutput(), None])
+def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | None) -> None:
     """So are those in line behind it. A provider's message is left out, and a user's token gets no cause."""
     fleet.attach()
     tasks = [fleet.submit("chat", user="ann") for _ in range(2)]
     woken: list[Follower] = []
     for task in tasks:
-        Follower(*fleet.worker.owner.find(task), TaskOutput(), woken.append).pull(TaskUpdate())
+        Follower(*fleet.worker.owner.find(task), after, woken.append).pull(TaskUpdate())
     told = []
     for _ in range(3):
         until_assigned(fleet)
@@ -178,6 +179,23 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet) -> None:
     assert all("waits for a provider" in each and each.endswith(FAULT) for each in told)
     redacted = Caller("token", "ann", Scope(user="ann")).redact(fleet.task(tasks[0])).waiting_reason
     assert redacted == "it waits for a provider, and is retried for up to an hour"
+
+
+@pytest.mark.parametrize("outcome", ["OUTAGE", "PAUSED"])
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_a_parents_caller_is_told_why_its_child_waits(fleet: Fleet, outcome: str, is_suspended: bool) -> None:
+    """The parent may wait in memory or on disk."""
+    fleet.attach(slots=2)
+    parent, woken = fleet.submit(user="ann"), list[Follower]()
+    Follower(*fleet.worker.owner.find(parent), None, woken.append).on_change()
+    child = fleet.assigned[0].child()
+    if is_suspended:
+        fleet.assigned[0].suspend(children=[child])
+    else:
+        fleet.assigned[0].ask(result_of=child)
+    fleet.assigned[-1].finish(outcome, error=ERROR)
+    woken[0].pull(update := TaskUpdate())
+    assert update.waiting_reason == fleet.reason(parent) == f"it awaits task {child}: {fleet.reason(child)}"
 
 
 # Pauses
