@@ -249,9 +249,9 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     serial: bool = False
     """Run a user's serial tasks in this pool one at a time, in submission order. Requires a user."""
     attempts_max: int = 0
-    """Total number of runs; 0 means tasks.attempts_max."""
+    """The runs that may fail without a finished step between them; 0 means tasks.attempts_max."""
     timeout_s: float = 0.0
-    """Time limit of one attempt; 0 means tasks.timeout_s."""
+    """How long it may run without finishing a step; 0 means tasks.timeout_s."""
     arguments_schema: str = ""
     """JSON Schema of the arguments object; empty accepts any object."""
     result_schema: str = ""
@@ -1949,8 +1949,6 @@ class Task(Record, proto="task.Task"):
     """When it was submitted or last replayed."""
     caller_id: str = ""
     """See TaskSubmission."""
-    unused_steps: Sequence[str] = field(default_factory=list)
-    """The first 20 recorded steps that the successful attempt did not ask for, as after a change of code or state."""
     trace_context: Mapping[str, str] = field(default_factory=dict)
     """From the submission."""
     parent_id: str = ""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -78,8 +79,9 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
     Examples:
       clusterctl init machines ~/prod 10.0.0.1 10.0.0.2 10.0.0.3 --app my_agent:app
     """
-    config = _production_config(name, hosts, int(masters), app)
     path = directory / "cluster.toml"
+    tasks = TaskSettings(hash_seed=load(path).tasks.hash_seed) if path.is_file() else TaskSettings.of_new_cluster()
+    config = replace(_production_config(name, hosts, int(masters), app), tasks=tasks)
     text = render(config).encode()
     is_repeat = (
         path.is_file()
@@ -190,7 +192,6 @@ def _production_config(name: str, hosts: tuple[str, ...], masters: int, app: str
         masters=tuple(master(number, host) for number, host in enumerate(hosts[:masters], 1)),
         placement=PlacementSettings(replicas=REPLICAS),
         state=StateSettings(min_in_sync=2),
-        tasks=TaskSettings.of_new_cluster(),
         worker=WorkerSettings(app=app, stop_grace_s=30.0),
     )
     validate(config)

@@ -176,9 +176,9 @@ def drain(
 ) -> int:
     """Move all shards and jobs off a worker.
 
-    Shards keep their replica count throughout. Tasks and cron runs finish in place, and new ones go elsewhere when
-    possible. The drain lasts until `nodes undrain` or until the empty worker stops. After a restart, the worker
-    receives load again. Exits with status 1 if the drain is unsafe.
+    Shards keep their replica count throughout. Steps and cron runs finish in place. Tasks then go elsewhere, as do new
+    runs when possible. The drain lasts until `nodes undrain` or until the empty worker stops. After a restart, the
+    worker receives load again. Exits with status 1 if the drain is unsafe.
 
     \b
     Examples:

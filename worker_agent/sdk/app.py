@@ -31,9 +31,9 @@ class TaskOptions(TypedDict, total=False):
     on_busy: Literal["queue", "interrupt"]
     """What a serial task does if the user's previous one of this name is running. Default: "queue"."""
     attempts_max: int
-    """Total number of runs. Default: `tasks.attempts_max`."""
+    """The runs that may fail without a finished step between them. Default: `tasks.attempts_max`."""
     timeout_s: float
-    """Time limit of one attempt. Default: `tasks.timeout_s`."""
+    """How long it may run without finishing a step. Default: `tasks.timeout_s`."""
     cross_user: bool
     """Let it submit and await the tasks of other users, and tasks without a user."""
     chat: bool

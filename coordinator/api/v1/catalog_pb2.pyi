@@ -117,9 +117,9 @@ class TaskDefinition(_message.Message):
     serial: _builtins.bool
     """Run a user's serial tasks in this pool one at a time, in submission order. Requires a user."""
     attempts_max: _builtins.int
-    """Total number of runs; 0 means tasks.attempts_max."""
+    """The runs that may fail without a finished step between them; 0 means tasks.attempts_max."""
     timeout_s: _builtins.float
-    """Time limit of one attempt; 0 means tasks.timeout_s."""
+    """How long it may run without finishing a step; 0 means tasks.timeout_s."""
     arguments_schema: _builtins.str
     """JSON Schema of the arguments object; empty accepts any object."""
     result_schema: _builtins.str

@@ -540,7 +540,6 @@ class AttemptResult(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     RESULT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
-    UNUSED_STEPS_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
     STEPS_ASIDE_FIELD_NUMBER: _builtins.int
@@ -567,10 +566,6 @@ class AttemptResult(_message.Message):
     is_final: _builtins.bool
     """The task fails without another attempt."""
     @_builtins.property
-    def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """See Task."""
-
-    @_builtins.property
     def wait(self) -> _task_pb2.WakeCondition:
         """Set with SUSPENDED."""
 
@@ -580,7 +575,6 @@ class AttemptResult(_message.Message):
         outcome: _task_pb2.AttemptOutcome.ValueType = ...,
         result: _builtins.str = ...,
         error: _builtins.str = ...,
-        unused_steps: _abc.Iterable[_builtins.str] | None = ...,
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
         steps_aside: _builtins.bool = ...,
@@ -591,7 +585,7 @@ class AttemptResult(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "unused_steps", b"unused_steps", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -231,11 +231,11 @@ class TaskSubmission(_message.Message):
     The submission fails with WouldMissDeadline if the work ahead of it would take too long.
     """
     timeout_s: _builtins.float
-    """Overrides the time limit of one attempt."""
+    """Overrides how long it may run without finishing a step."""
     idempotency_key: _builtins.str
     """Submissions with the same name, user and key are one task for as long as it is kept."""
     attempts_max: _builtins.int
-    """Overrides the total number of runs."""
+    """Overrides the number of runs that may fail without a finished step between them."""
     parent_id: _builtins.str
     """The task that submitted this one. Only the cluster may set it."""
     id: _builtins.str
@@ -656,7 +656,6 @@ class Task(_message.Message):
     OUTPUTS_FIELD_NUMBER: _builtins.int
     RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
     CALLER_ID_FIELD_NUMBER: _builtins.int
-    UNUSED_STEPS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     PARENT_ID_FIELD_NUMBER: _builtins.int
     PIPELINE_FIELD_NUMBER: _builtins.int
@@ -766,10 +765,6 @@ class Task(_message.Message):
         """The latest attempts, oldest first."""
 
     @_builtins.property
-    def unused_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The first 20 recorded steps that the successful attempt did not ask for, as after a change of code or state."""
-
-    @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """From the submission."""
 
@@ -815,7 +810,6 @@ class Task(_message.Message):
         outputs: _builtins.int = ...,
         run_unix_ms: _builtins.int = ...,
         caller_id: _builtins.str = ...,
-        unused_steps: _abc.Iterable[_builtins.str] | None = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         parent_id: _builtins.str = ...,
         pipeline: Global___PipelinePosition | None = ...,
@@ -839,7 +833,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unused_steps", b"unused_steps", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -65,9 +65,9 @@ class TaskOptions(TypedDict, total=False):
     If the work ahead of the task would take too long, the submission fails with WouldMissDeadline.
     """
     timeout_s: float
-    """The time limit of one attempt."""
+    """How long it may run without finishing a step."""
     attempts_max: int
-    """The total number of runs."""
+    """The number of runs that may fail without a finished step between them."""
     idempotency_key: str
     """Submissions with the same name, user and key are one task, for as long as its record is kept."""
     on_busy: str

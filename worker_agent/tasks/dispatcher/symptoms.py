@@ -93,7 +93,8 @@ def _report_obstacles(pool: Sample, source: Pool, now_ms: int) -> None:
         pool.notes["throttled_time"] = pool.notes["tasks_throttled"] = worst.cause
     if paused:
         pause = obstacles.paused[entry := min(paused, key=lambda each: each.sequence)]
-        pool.notes["tasks_paused"] = f"task {entry.name}: {pause.cause} (version {pause.version}, task {entry.id})"
+        difference = pause.cause.partition("; ")[0]  # The alert has its own advice.
+        pool.notes["tasks_paused"] = f"task {entry.name}: {difference} (version {pause.version}, task {entry.id})"
 
 
 def _describe_failure(result: AttemptResult | None) -> str:

@@ -108,7 +108,7 @@ class RunningAttempt(Protocol):
         """Serve a lazy `Append`."""
 
     def leave(self) -> None:
-        """Suspend at the next opportunity instead of waiting in memory."""
+        """Start no new step, and release the task once those in flight are recorded."""
 
     def note_start(self, started_s: float, *, is_running: bool) -> None:
         """Take the host's monotonic time at which the handler was called."""

@@ -123,7 +123,7 @@ class Supervisor:
             self._candidate.kill("the files changed again")
 
     def switch(self, process: HandlerProcess, code: Snapshot) -> None:
-        """Run new attempts with this code. Running ones finish with the old. Call `start` next, without yielding."""
+        """Run new attempts with this code. Steps in flight end with the old. Call `start` next, without yielding."""
         for keeper in self._keepers:
             keeper.cancel()
         self._first, self._code, self._keepers, self._groups, self._problems = process, code, [], {}, {}

@@ -60,8 +60,8 @@ class SubmitQuery(WaitQuery):
         ge=0,
         description="Expire unless finished this long after submission. Status 429 if the queue is too long for that.",
     )
-    timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
-    attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
+    timeout_s: float = Field(0, ge=0, description="Overrides how long it may run without finishing a step.")
+    attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the runs allowed without progress.")
     on_busy: Literal["queue", "interrupt"] | None = Field(
         None, description="Overrides what a serial task does if the user's previous one is running."
     )
@@ -218,7 +218,6 @@ class Task:
     submitted_unix_ms: int
     finished_unix_ms: int | None
     attempts: list[Attempt]
-    unused_steps: list[str]
     taken_by: str | None
 
     @classmethod
@@ -238,7 +237,6 @@ class Task:
             submitted_unix_ms=task.submitted_unix_ms,
             finished_unix_ms=task.finished_unix_ms or None,
             attempts=[Attempt.from_proto(attempt) for attempt in task.attempts],
-            unused_steps=list(task.unused_steps),
             taken_by=task.taker_id or None,
         )
 

@@ -123,7 +123,6 @@ def end_attempt(
     if outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         task.result = result.result
         task.pauses = task.outage_unix_ms = 0
-        task.unused_steps.extend(result.unused_steps)
         has_next = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
         finish(row, FORWARDED if has_next else SUCCEEDED, now_ms)
         return

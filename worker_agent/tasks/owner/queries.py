@@ -303,7 +303,7 @@ def _indexed(home: Home, kind: str, first: int, last: int) -> Iterator[Candidate
 
 def _summary(task: Task) -> Task:
     """Remove everything that the reader role must not see."""
-    for name in ("arguments", "result", "error", "unused_steps", "trace_context", "signals"):
+    for name in ("arguments", "result", "error", "trace_context", "signals"):
         task.ClearField(name)
     if task.HasField("wait"):  # A listing must fit into one message.
         del task.wait.signals[WAITS_LISTED:], task.wait.children[WAITS_LISTED:]

@@ -109,7 +109,9 @@ class _Planner:
         if values.get("tasks_stuck"):
             return "the pool's tasks hang"
         if cause.signature == GPT.name:
-            if values.get("throttled_slots") or values.get("tasks_throttled") or values.get("gpt_throttled_per_min"):
+            # A few tasks may wait for one user's key or one tool, while the others do need instances.
+            in_outage = values.get("throttled_slots", 0) + values.get("tasks_throttled", 0)
+            if in_outage > values.get("queue_depth", 0) or values.get("gpt_throttled_per_min"):
                 return "more instances would share the provider's rate limit"
             if not values.get("queue_depth"):
                 return "no task is waiting"

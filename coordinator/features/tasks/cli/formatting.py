@@ -70,7 +70,6 @@ def task_text(task: records.Task, overview: Overview) -> str:
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
         ("model usage", _usage_text(task.attempts)),
-        ("unused steps", ", ".join(task.unused_steps)),
         ("arguments", _shorten(task.arguments)),
         ("result", _shorten(task.result)),
     ]

@@ -44,6 +44,7 @@ def production(config: ClusterConfig) -> ClusterConfig:
         config,
         placement=replace(config.placement, shards=12, replicas=3),
         state=replace(config.state, min_in_sync=2),
+        tasks=replace(config.tasks, hash_seed=0),  # The baseline does not know this option.
         workers=tuple(replace(worker, app="agent:app") for worker in config.workers),
     )
 

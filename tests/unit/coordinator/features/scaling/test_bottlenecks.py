@@ -183,7 +183,7 @@ def test_a_scale_out_that_did_not_help_is_not_repeated(subject: Subject, values:
 @pytest.mark.parametrize(
     ("values", "reason"),
     [
-        ({"demand": 50, "queue_depth": 30, "throttled_slots": 1}, "rate limit"),
+        ({"demand": 50, "queue_depth": 30, "tasks_throttled": 31}, "rate limit"),
         ({"demand": 50, "queue_depth": 30, "gpt_throttled_per_min": 1}, "rate limit"),
         ({"demand": 5, "queue_depth": 0}, "no task is waiting"),
         ({"demand": 1, "queue_depth": 1}, "more instances than tasks"),

@@ -146,12 +146,11 @@ def test_show_is_bounded_and_says_where_the_rest_is(router: FakeRouter, cli: Cli
     for number in range(200):
         router.add("a", "step", json.dumps("x" * 10_000))
         router.add("a", "line", f"line {number}")
-    router.records["a"].unused_steps.append("old")
     router.records["a"].attempts[0].error = "OSError: no"
     text = cli("show a")
     assert len(text) < 20_000
     assert router.reads < 160
-    for expected in ("2.5s", "tasks steps a", "150 earlier lines", "line 199\n  OSError: no", "old"):
+    for expected in ("2.5s", "tasks steps a", "150 earlier lines", "line 199\n  OSError: no"):
         assert expected in text
     assert json.loads(cli("show a -o json"))["has_more_steps"]
     assert [len(json.loads(line)["result"]) for line in cli("steps a -o json").splitlines()] == [10_000] * 200
