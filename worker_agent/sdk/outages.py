@@ -46,8 +46,8 @@ def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) 
     request = _attribute(error, "request") or _attribute(_attribute(error, "response"), "request")
     with suppress(Exception):  # Any exception may have attributes of these names.
         request = requests_adapter.Request(request) if request and isinstance(request.url, str) else request
-        if _is_model_call(request) and (found := _read(error, request)):
-            return found
+        if _is_model_call(request) and (own := _read(error, request)):
+            return own
     # Wrappers such as LiteLLM's copy the status, and raise without `from`.
     is_wrapper = isinstance(_attribute(error, "status_code"), int)
     if found := classify(error.__cause__ or (error.__context__ if is_wrapper else None), seen):

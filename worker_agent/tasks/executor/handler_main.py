@@ -233,24 +233,24 @@ class _Service:
         except Suspended:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUSPENDED), Changes()
         except BaseException as raised:
-            error = classify(raised) or raised
-            if isinstance(error, Outage) and not is_replayed(error):
+            cause = classify(raised) or raised
+            if isinstance(cause, Outage) and not is_replayed(cause):
                 outcome, throttle = task_pb2.ATTEMPT_OUTCOME_OUTAGE, dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
-            elif isinstance(error, Throttled):
+            elif isinstance(cause, Throttled):
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_USER
             else:
-                if type(error).__name__ == "BdbQuit":  # From pdb.set_trace().
-                    error.add_note(_debugging_advice())
+                if type(cause).__name__ == "BdbQuit":  # From pdb.set_trace().
+                    cause.add_note(_debugging_advice())
                 log.flush()
                 log.write(format_traceback(raised))
-                is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
+                is_permanent = isinstance(cause, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED
             return HandlerResult(
                 outcome,
-                error=_valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
-                retry_after_s=_retry_after_s(error),
+                error=_valid_unicode(describe_error(cause)[:ERROR_CHARS_MAX]),
+                retry_after_s=_retry_after_s(cause),
                 throttle=throttle,
             ), Changes()
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result), changes

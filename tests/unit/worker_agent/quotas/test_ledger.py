@@ -75,6 +75,14 @@ class Driver:
         return self.describe(user="ann").accounts[0].usage[name]
 
 
+def test_the_defaults_admit_a_long_conversation() -> None:
+    """An agent can send 200,000 tokens every 6 s for as long as it likes."""
+    quota = Driver()
+    for _ in range(200):
+        assert quota.spend(200_000)
+        quota.now_ms += 6_000
+
+
 def test_a_refusal_says_exactly_when_to_retry() -> None:
     """The answer has the delay, the usage and the limit, and the same call succeeds after that delay."""
     quota = Driver(user={"tokens_per_min": 600, "tokens_burst": 1000})

@@ -121,7 +121,7 @@ async def test_numpy_scalars_are_numbers() -> None:
     """They are accepted in results, arguments and state."""
     app = App()
 
-    def mean(count: int) -> float:
+    def mean(count: Any) -> float:
         return np.float32(count / 2)  # type: ignore[return-value]
 
     @app.task
