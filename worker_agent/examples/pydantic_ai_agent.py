@@ -35,6 +35,5 @@ def refund(order: int) -> str:
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message, and add both to the user's conversation."""
     history = History(ctx)
-    result = await agent.run(message, message_history=await history.load())
-    await history.append(result.new_messages())
+    result = await agent.run(message, message_history=await history.load(), capabilities=[history])
     return result.output

@@ -67,6 +67,7 @@ class ScriptedModel:
         self._holds: set[str] = set()
         self._held: set[str] = set()
         self._disconnected: set[str] = set()
+        self._statuses: dict[str, int] = {}
 
     def visits(self, name: str) -> dict[str, int]:
         """Return how often each place under `name`/ was visited, without that prefix."""
@@ -90,6 +91,10 @@ class ScriptedModel:
         self._disconnected.add(place)
         self.release(place)
 
+    def fail(self, place: str, status: int) -> None:
+        """Answer the next visitor of a place with an error, which its client is told not to retry."""
+        self._statuses[place] = status
+
     async def _pause(self, place: str) -> None:
         if place in self._holds:
             self._holds.remove(place)
@@ -106,10 +111,13 @@ class ScriptedModel:
         if request.path == "/v1/visit":
             self._visits[body["place"]] += 1
             await self._pause(body["place"])
-            return web.Response()
+            return web.Response(status=self._statuses.pop(body["place"], 200))
         self.requests.append(body)
         place, reply = _choose(body.get("messages") or body["input"])
         self._visits[place] += 1
+        if status := self._statuses.pop(place, 0):
+            headers = {"x-should-retry": "false", **_CLOSE}
+            return web.json_response({"error": {"message": "scripted"}}, status=status, headers=headers)
         whole, events = (_response if request.path == "/v1/responses" else _completion)(body["model"], reply)
         if not body.get("stream"):
             await self._pause(place)

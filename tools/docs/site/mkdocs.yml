@@ -83,6 +83,7 @@ nav:
           - frameworks/pydantic-ai.md
           - frameworks/openai-agents.md
           - frameworks/openclaw.md
+          - frameworks/adapter.md
       - Call an agent:
           - calling/tasks.md
           - calling/client.md

@@ -5,44 +5,58 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
+from copy import copy
 from datetime import timedelta
+from itertools import dropwhile
 from typing import Any, TypeVar
 
-from pydantic import JsonValue
+from pydantic import JsonValue, TypeAdapter
 from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.extras import requires_extra
 from coordinator.features.tasks.waits import WAIT_S_MAX
+from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context, current_context
-from worker_agent.sdk.errors import NonDeterministic, PermanentError, Suspended, Throttled
+from worker_agent.sdk.errors import NonDeterministic, OutcomeUnknown, PermanentError, StepTimeout, Suspended, Throttled
+from worker_agent.sdk.integrations.common import steps
 from worker_agent.sdk.integrations.common.approvals import Approver, ask_caller, decide
-from worker_agent.sdk.integrations.common.history import MessageLog
-from worker_agent.sdk.integrations.common.steps import (
-    check_context,
-    draw_token,
-    letting_tools_finish,
-    run_step,
-    unchanged,
-)
+from worker_agent.sdk.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, Turn
+from worker_agent.sdk.integrations.common.shell import make_shell
 from worker_agent.sdk.metering.attribution import current_owner
 from worker_agent.sdk.replay.identity import digest
+from worker_agent.sdk.steps import Step
 
 with requires_extra("pydantic-ai", "the Pydantic AI integration"):
-    from pydantic_ai import AgentRunResult, DeferredToolRequests, DeferredToolResults, RunContext, ToolDenied, UserError
+    from pydantic_ai import (
+        AgentRunResult,
+        CallToolsNode,
+        DeferredToolRequests,
+        DeferredToolResults,
+        RunContext,
+        RunUsage,
+        Tool,
+        ToolDenied,
+        ToolFailed,
+        ToolReturn,
+        UserError,
+    )
     from pydantic_ai import durable_exec as durable
     from pydantic_ai import messages as parts
     from pydantic_ai.agent import EventStreamHandler
-    from pydantic_ai.capabilities import WrapRunHandler
+    from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
     from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
-    from pydantic_ai.models import Model
+    from pydantic_ai.models import Model, ModelRequestContext
     from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
 Deps = TypeVar("Deps")
 
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
-_DEPS_ADVICE = "return the value instead, or declare the tool that changes it with durable=False, sequential=True"
+_REMEDY = "declare the tools that change it with durable=False, sequential=True"
+_USAGE = TypeAdapter(RunUsage)
 
 _run_token = ContextVar("run_token", default="")
+_turn: ContextVar[tuple[str | None, Turn] | None] = ContextVar("turn", default=None)
+"""The innermost run that has a `History`: its id and its turn."""
 
 
 class Durability(durable.BaseDurabilityCapability[Deps]):
@@ -97,18 +111,31 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     async def wrap_run(self, ctx: RunContext[Deps], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         if not self.in_durable_context:
             return await handler()
-        check_context(context := current_context(), f"agent {self.name!r}")
-        token = await draw_token(context, f"{self.name}__run", _stable_digest(ctx.prompt))
-        reset = _run_token.set(token.value)
-        try:
-            with durable.replay_scope():  # Its instrumentation then drops the spans of replayed steps.
-                return await super().wrap_run(ctx, handler=handler)
-        finally:
-            _run_token.reset(reset)
+        token = await steps.draw_token(current_context(), f"{self.name}__run", _stable_digest(ctx.prompt))
+        # In `replay_scope`, its instrumentation drops the spans of replayed steps.
+        with steps.setting(_run_token, token.value), durable.replay_scope():
+            return await super().wrap_run(ctx, handler=handler)
+
+    async def prepare_tools(self, ctx: RunContext[Deps], tool_defs: list[Any]) -> list[Any]:
+        if self.in_durable_context and tool_defs and not any(each.durable is False for each in tool_defs):
+            steps.check_shared(current_context(), steps.Shared(ctx.deps, "deps", _REMEDY))
+        return await super().prepare_tools(ctx, tool_defs)
 
     async def wrap_tool_execute(self, ctx: RunContext[Deps], **call: Any) -> Any:
-        async with letting_tools_finish(current_context()) if self.in_durable_context else nullcontext():
+        if not self.in_durable_context:
             return await super().wrap_tool_execute(ctx, **call)
+        context, tool = current_context(), call["tool_def"]
+        async with context.workspace() if _options(tool).get("workspace") else nullcontext(), steps.tool_call(context):
+            if tool.durable is not False:
+                return await super().wrap_tool_execute(ctx, **call)
+            with Adapter(context).acting_for_handler():
+                result = await super().wrap_tool_execute(ctx, **call)
+            if turn := _turn_of(ctx):
+                part = parts.ToolReturnPart("", result.return_value if isinstance(result, ToolReturn) else result)
+                await turn.report(
+                    {call["call"].tool_call_id: _dump([parts.ModelRequest([part])])[0]["parts"][0]["content"]}
+                )
+            return result
 
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Deps], *, requests: DeferredToolRequests
@@ -116,14 +143,15 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         if not (self.in_durable_context and self._approve and requests.approvals):
             return None
         calls = [(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in requests.approvals]
-        denials = await decide(current_context(), self._approve, _run_token.get(), calls)
+        denials = await decide(current_context(), self._approve, _run_token.get(), calls, _turn_of(ctx))
         answers = zip(requests.approvals, denials, strict=True)
         return requests.build_results(
             approvals={call.tool_call_id: ToolDenied(denial) if denial else True for call, denial in answers}
         )
 
     async def durable_sleep(self, seconds: float) -> None:
-        await current_context().sleep(max(seconds, 0))
+        with Adapter(ctx := current_context()).acting_for_handler():
+            await ctx.sleep(max(seconds, 0))
 
     def external_event_waiter(self) -> ExternalEventWaiter:
         return _Signals()
@@ -145,27 +173,98 @@ async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStre
                 await current_context().emit(text)
 
 
-class History:
-    """A conversation in the user's state, under `key`. Changes commit with the task."""
+def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) -> Tool[Any]:
+    """Return the tool `shell`, which runs the model's commands in the sandbox on the user's workspace.
+
+    Args:
+        timeout_s: When a command is killed.
+        env: Variables to add for each command.
+    """
+    return Tool(make_shell(timeout_s, env), sequential=True, metadata={"step": {"workspace": True}})
+
+
+class History(AbstractCapability[Any]):
+    """A conversation in the user's state, under `key`. As a capability of a run, it stores the turn as it happens.
+
+    history = History(ctx)
+    await agent.run(message, message_history=await history.load(), capabilities=[history])
+    """
 
     def __init__(self, ctx: Context, key: str = "history") -> None:
-        self._log = MessageLog(ctx, key)
+        self._log = MessageLog(ctx, key, Format("tool_call_id", "content", _answer_calls))
 
     async def load(self) -> list[parts.ModelMessage]:
         """Return all messages, to pass as `message_history`."""
-        return parts.ModelMessagesTypeAdapter.validate_python(await self._log.read())
+        return parts.ModelMessagesTypeAdapter.validate_python((await self._log.read())[0])
 
-    async def append(self, messages: Sequence[parts.ModelMessage]) -> None:
-        """Add messages, usually a result's `new_messages()`.
+    async def add(self, messages: Sequence[parts.ModelMessage]) -> None:
+        """Add messages that do not come from a run with this capability.
 
         Args:
             messages: The messages, oldest first.
         """
-        await self._log.add(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
+        await Turn(self._log).save(_dump(messages), is_end=True)
 
     async def clear(self) -> None:
         """Delete the conversation."""
         await self._log.clear()
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        """See `AbstractCapability.wrap_run`."""
+        if not Durability.from_run_context(ctx):
+            raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
+        with steps.setting(_turn, (ctx.run_id, turn := Turn(self._log, _stable_digest(ctx.prompt)))):
+            result = await handler()
+        await turn.save(_dump(result.new_messages()), is_end=True)
+        return result
+
+    async def before_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        """See `AbstractCapability.before_model_request`."""
+        await _save_so_far(ctx)
+        return request_context
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """See `AbstractCapability.before_node_run`."""
+        if isinstance(node, CallToolsNode) and node.model_response.tool_calls:
+            await _save_so_far(ctx)
+        return node
+
+
+def _turn_of(run: RunContext[Any]) -> Turn | None:
+    return found[1] if (found := _turn.get()) and found[0] == run.run_id else None
+
+
+async def _save_so_far(run: RunContext[Any]) -> None:
+    if turn := _turn_of(run):
+        await turn.save(_dump(list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))))
+
+
+def _dump(messages: Sequence[parts.ModelMessage]) -> list[Json]:
+    return list(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
+
+
+def _answer_calls(messages: list[Json], results: Json) -> list[Json]:
+    """See `Format.answer`."""
+    calls: dict[str, Json] = {}
+    for part in (part for message in messages for part in message["parts"]):
+        if part["part_kind"] == "tool-call":
+            calls[part["tool_call_id"]] = part
+        else:
+            calls.pop(part.get("tool_call_id"), None)
+    # The time is not the present, so that providers can cache the prompt.
+    fields = {"part_kind": "tool-return", "timestamp": messages[-1]["timestamp"]} if calls else {}
+    answers = [
+        fields | {"tool_name": call["tool_name"], "tool_call_id": key, "content": results.get(key, OUTCOME_UNKNOWN)}
+        for key, call in calls.items()
+    ]
+    return [{"kind": "request", "parts": answers}] if answers else []
+
+
+def _options(tool: Any) -> Json:
+    """Return the step options of a tool or its definition."""
+    return dict((getattr(getattr(tool, "tool_def", tool), "metadata", None) or {}).get("step", {}))
 
 
 class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
@@ -188,22 +287,56 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
     ) -> object:
         if isinstance(operation_id, durable.EventStreamHandlerId) and not self._records_events:
             return await body()  # The model's text arrives in the model's step, so `emit_text` ignores these.
-        check_context(ctx := current_context(), f"step {name!r}")
         run = next((each for each in cache_key if isinstance(each, RunContext)), None)
-        is_tool = isinstance(operation_id, durable.ToolsetCallToolId | durable.ToolsetValidateToolArgumentsId)
-        has_run = False
+        place, has_run = _place(operation_id, run, cache_key), False
 
         async def call() -> object:
             nonlocal has_run
             has_run = True
-            guard = unchanged(ctx, run.deps, "deps", str(cache_key[0]), _DEPS_ADVICE) if run and is_tool else None
-            with guard or nullcontext():
-                return await body()
+            return await body()
 
         try:
-            return await run_step(ctx, name, _place(operation_id, run, cache_key), call, is_tool=is_tool)
+            if run and isinstance(operation_id, durable.ToolsetCallToolId):
+                options = {key: each for key, each in _options(cache_key[-1]).items() if key != "workspace"}
+                return await _run_tool(Step(name, **options), place, call, run, _turn_of(run))
+            if run and isinstance(operation_id, durable.ToolsetValidateToolArgumentsId):
+                return await _run_tool(name, place, call, run, None)
+            has_effect = isinstance(operation_id, durable.CapabilityOperationId | durable.EventStreamHandlerId)
+            return await steps.run_step(current_context(), name, place, call, "tool" if has_effect else "model")
         finally:
             durable.record_durable_unit(executed=has_run)
+
+
+async def _run_tool(
+    name: str | Step, place: object, body: Callable[[], Awaitable[object]], run: RunContext[Any], turn: Turn | None
+) -> object:
+    """Run a tool's step. It also records what a delegate adds to the run's usage."""
+    usage = run.usage
+
+    async def call() -> object:
+        start, run.usage = copy(usage), copy(usage)  # Parallel tools must not count each other's.
+        try:
+            result = await body()
+            return [result, None if run.usage == start else _USAGE.dump_python(run.usage - start, mode="json")]
+        finally:
+            run.usage = usage
+
+    def results(recorded: Any) -> Json:
+        match recorded[0]:
+            case {"kind": kind, "result": {"return_value": content, "metadata": _}} if kind != "tool_content_result":
+                return {str(run.tool_call_id): content}
+            case {"result": content} | {"message": content}:
+                return {str(run.tool_call_id): content}
+        return {}
+
+    shared = steps.Shared(run.deps, "deps", _REMEDY)
+    try:
+        result, used = await steps.run_tool(current_context(), name, place, call, shared, turn, results)
+    except (OutcomeUnknown, StepTimeout) as error:
+        raise ToolFailed(OUTCOME_UNKNOWN) from error
+    if used:
+        usage.incr(_USAGE.validate_python(used))
+    return result
 
 
 def _place(operation: durable.DurableOperationId, run: RunContext[Any] | None, inputs: tuple[object, ...]) -> object:
@@ -243,12 +376,14 @@ class _Signals(ExternalEventWaiter):
         timeout: timedelta | None,  # noqa: ASYNC109
     ) -> JsonValue:
         ctx, missing = current_context(), object()
-        signal = f"event-{(await draw_token(ctx, 'external event', [_run_token.get(), name])).value[:16]}"
-        answer: JsonValue = await run_step(
-            ctx, "ask for external event", signal, lambda: ask(f"{ctx.task_id}/{signal}")
+        signal = f"event-{(await steps.draw_token(ctx, 'external event', [_run_token.get(), name])).value[:16]}"
+        answer: JsonValue = await steps.run_step(
+            ctx, "ask for external event", signal, lambda: ask(f"{ctx.task_id}/{signal}"), "tool"
         )
         if answer is None:
             timeout_s = WAIT_S_MAX if timeout is None else timeout.total_seconds()
-            if (answer := await ctx.wait_for(signal, timeout_s=timeout_s, default=missing)) is missing:
+            with Adapter(ctx).acting_for_handler(), steps.idle(ctx):
+                answer = await ctx.wait_for(signal, timeout_s=timeout_s, default=missing)
+            if answer is missing:
                 raise ExternalEventError(f"timed out after {timeout_s:g} s waiting for {name!r}")
         return answer

@@ -103,12 +103,20 @@ class Journal:
                 self.stale_key = ""
             if record.kind == "commit":
                 self.commits, segment = self.commits + 1, []
-        last_success = max((each.began for each in records.values() if each.is_success), default=-1)
-        if failures := [number for number, each in records.items() if each.kind == "failure" and number > last_success]:
-            later = [each for each in records.values() if each.began >= failures[0]]
+        for step in sorted({each.path.rpartition("/")[0] for each in records.values() if each.kind == "failure"}):
+            if not any(each.path == step for each in records.values()):
+                self._forget_failures(records, segment, step)
+        self._index(records.values())
+
+    def _forget_failures(self, records: dict[int, Record], segment: list[Record], step: str) -> None:
+        """Forget the failures in the handler, or in an unfinished step, that none of its own calls has acted on."""
+        inside = [each for each in records.values() if each.path.startswith(f"{step}/") or not step]
+        last_success = max((each.began for each in inside if each.is_success), default=-1)
+        failures = [each.number for each in inside if each.kind == "failure" and each.number > last_success]
+        if failures:
+            later = [each for each in inside if each.began >= failures[0]]
             dropped = failures + [each.number for each in later if each.role in ("read", "time")]
             _revise(records, segment, self.revise(dropped, [each.number for each in later]))
-        self._index(records.values())
 
     def _index(self, records: Iterable[Record]) -> None:
         for record in records:

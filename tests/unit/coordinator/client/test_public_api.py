@@ -22,8 +22,8 @@ SDK = {
     ".sdk.integrations.deepagents": "",
     ".sdk.integrations.langgraph": "durable",
     ".sdk.integrations.mcp": "",
-    ".sdk.integrations.openai_agents": "run repeatable",
-    ".sdk.integrations.pydantic_ai": "emit_text History",
+    ".sdk.integrations.openai_agents": "run run_streamed repeatable shell_tool step_options",
+    ".sdk.integrations.pydantic_ai": "emit_text History shell_tool",
     ".sdk.llm": "",
     ".sdk.llm.client": "Llm",
     ".sdk.quota": "Quota Reservation BlockingQuota",
@@ -54,7 +54,11 @@ def functions(api: list[Any]) -> Iterator[Any]:
         members = inspect.getmembers(each) if isinstance(each, type) else [("", each)]
         for name, member in members:
             member = member.fget if isinstance(member, property) else member
-            if inspect.isfunction(member) and not name.startswith("_"):
+            if (
+                inspect.isfunction(member)
+                and not name.startswith("_")
+                and not member.__module__.startswith("pydantic_ai")
+            ):
                 yield member
 
 

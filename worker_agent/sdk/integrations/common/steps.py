@@ -1,28 +1,56 @@
-"""Run a framework's callbacks as steps.
+"""Run a framework's model calls and tools as steps.
 
 A framework passes closures, and their inputs hold timestamps and random ids, so neither can identify a step. Instead,
 each run of an agent draws a token in a step of its own. Its calls are identified by that token and their place in
 the run.
+
+A failure is held back until the tools beside it have ended. Otherwise the framework would cancel them, perhaps after
+their effects. Or one of them would begin a step after the failure, which a retry would then take as handled.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple, TypeVar
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
+from worker_agent.sdk.adapter import Adapter, Appends
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.errors import PermanentError, Throttled
-from worker_agent.sdk.integrations.common.snapshot import first_change, snapshot
+from worker_agent.sdk.integrations.common import snapshot
+from worker_agent.sdk.integrations.common.history import Json, Turn
+from worker_agent.sdk.steps import Step
 
-_body: ContextVar[Callable[[], Awaitable[Any]]] = ContextVar("body")
-_enclosing: ContextVar[asyncio.Future[None] | None] = ContextVar("enclosing step", default=None)
-_running = WeakKeyDictionary[object, set[asyncio.Future[None]]]()
-"""The ends of the tools' steps that are executing, by their enclosing step or else their task's context."""
+T = TypeVar("T")
+
+START_TURNS = 50
+"""The turns of the event loop in which the other tools of a model's reply get to start."""
+
+
+@dataclass
+class _Scope:
+    """The tools that run directly in a handler, or in one step."""
+
+    idle: dict[object, int] = field(default_factory=dict)
+    """For each tool, how many of its parts wait for a person or hold back a failure."""
+    waiters: list[asyncio.Event] = field(default_factory=list)
+    applied: Counter[object] = field(default_factory=Counter)
+    """For each slot of the tools' shared object, the number of the last change. None has the highest."""
+
+    def update(self) -> None:
+        while self.waiters and all(self.idle.values()):
+            self.waiters.pop().set()
+
+
+_scopes = WeakKeyDictionary[Context, _Scope]()
+_step_scope: ContextVar[_Scope | None] = ContextVar("scope", default=None)
+_tools: ContextVar[tuple[object, ...]] = ContextVar("enclosing tools", default=())
 
 
 class Token(NamedTuple):
@@ -33,58 +61,21 @@ class Token(NamedTuple):
     """Whether this attempt drew it, so that nothing under it can be a replay."""
 
 
-async def run_step(
-    ctx: Context, name: str, place: object, body: Callable[[], Awaitable[Any]], *, is_tool: bool = False
-) -> Any:
-    """Run `body` as the step that `name` and the JSON value `place` identify, and return its result as plain JSON.
+class Shared(NamedTuple):
+    """The object that an application hands to its tools."""
 
-    If it fails or is cancelled, its output is retracted, because the framework may call the model again.
-    Neither a newer message nor a failure beside it cuts off a step that `is_tool`.
-    """
-    tools, ended = _parallel_tools(ctx), asyncio.get_running_loop().create_future()
+    value: object
+    name: str
+    """What the framework calls it."""
+    remedy: str
+    """How to run a tool outside a step."""
 
-    async def run() -> Any:
-        if is_tool:
-            tools.add(ended)
-        inside = _enclosing.set(ended)
-        try:
-            return await body()
-        except (Exception, asyncio.CancelledError):
-            ctx._replay.retract_step()
-            raise
-        finally:
-            _enclosing.reset(inside)
-
-    async with letting_tools_finish(ctx), ctx._inbox.uninterrupted() if is_tool else nullcontext():
-        reset = _body.set(run)
-        try:
-            return await ctx.step(name, _run_body, place)
-        finally:
-            _body.reset(reset)
-            tools.discard(ended)
-            ended.set_result(None)
-
-
-@asynccontextmanager
-async def letting_tools_finish(ctx: Context) -> AsyncIterator[None]:
-    """Hold back a failure until the tools that run beside the block are recorded.
-
-    The framework would cancel them, perhaps after their effects, and the next attempt would run them again.
-    """
-    try:
-        yield
-    except (Exception, Throttled):
-        while tools := _parallel_tools(ctx):
-            await asyncio.wait(tools)
-        raise
-
-
-def _parallel_tools(ctx: Context) -> set[asyncio.Future[None]]:
-    return _running.setdefault(_enclosing.get() or ctx, set())
-
-
-async def _run_body(_place: object) -> Any:
-    return await _body.get()()
+    def refusal(self, slot: snapshot.Slot, problem: str) -> str:
+        """Explain that a replay could not restore a slot."""
+        return (
+            f"{'.'.join([self.name, *slot])} {problem}, so a replay could not restore it; "
+            f"annotate it with a type that pydantic can store, or {self.remedy}"
+        )
 
 
 async def draw_token(ctx: Context, name: str, place: object) -> Token:
@@ -94,26 +85,134 @@ async def draw_token(ctx: Context, name: str, place: object) -> Token:
     async def draw() -> str:
         return drawn
 
-    return Token(value := await run_step(ctx, name, place, draw), value == drawn)
+    return Token(value := await Adapter(ctx).step(name, place, draw, role="bookkeeping"), value == drawn)
+
+
+async def run_step(
+    ctx: Context,
+    name: str | Step,
+    place: object,
+    body: Callable[[], Awaitable[Any]],
+    role: Literal["tool", "model", "bookkeeping"],
+    appends: Callable[[Any], Appends] | None = None,
+) -> Any:
+    """Do as `Adapter.step`. If it fails or is cancelled, retract its output, because the framework may try again."""
+    adapter = Adapter(ctx)
+
+    async def run() -> Any:
+        async with _holding_failure(ctx):
+            try:
+                with setting(_step_scope, _Scope()):
+                    return await body()
+            except (Exception, asyncio.CancelledError):
+                adapter.retract_output()
+                raise
+
+    return await adapter.step(name, place, run, role=role, appends=appends)
+
+
+async def run_tool(
+    ctx: Context,
+    name: str | Step,
+    place: object,
+    body: Callable[[], Awaitable[Any]],
+    shared: Shared,
+    turn: Turn | None,
+    results: Callable[[Any], Json],
+) -> Any:
+    """Run a tool as a step, which also records its changes to the shared object, and its result in the conversation.
+
+    Args:
+        results: Turns what `body` has returned into the argument of `Turn.report`.
+    """
+    applied, before = _scope(ctx).applied, None
+    appends: Appends | None = None
+
+    async def run() -> Any:
+        nonlocal before, appends
+        before = before or snapshot.snapshot(shared.value)
+        result = await body()
+        slots = snapshot.changed_slots(before, snapshot.snapshot(shared.value))
+        changes, refused = snapshot.describe(shared.value, slots)
+        applied[None] = number = applied[None] + 1
+        appends = await turn.prepare(results(result)) if turn else {}
+        return [result, changes, refused, number]
+
+    result, changes, refused, number = await run_step(ctx, name, place, run, "tool", lambda _: appends or {})
+    if turn:
+        turn.results |= results(result)
+    if refused:  # The framework might show a tool's error to the model and go on.
+        problem = f"got a value without a JSON form during {getattr(name, 'name', name)!r}"
+        Adapter(ctx).fail(PermanentError(shared.refusal(refused[0], problem)))
+    applied[None] = max(applied[None], number)
+    for change in changes:
+        # A large result is recorded after those of tools that ended later.
+        if applied[slot := (id(shared.value), *change[0])] < number:
+            applied[slot] = number
+            if appends is None:
+                snapshot.apply(shared.value, change)
+    return result
+
+
+def check_shared(ctx: Context, shared: Shared) -> None:
+    """Fail the task if the annotations of the shared object show that tools will add what cannot be recorded."""
+    if slot := snapshot.unfillable_slot(shared.value):
+        Adapter(ctx).fail(PermanentError(shared.refusal(slot, "is declared to collect values without a JSON form")))
+
+
+@asynccontextmanager
+async def tool_call(ctx: Context) -> AsyncIterator[None]:
+    """Enclose the call of a tool, whether or not it is a step. Failures beside it wait for its end."""
+    scope, tool = _scope(ctx), object()
+    scope.idle[tool] = 0
+    try:
+        with setting(_tools, (*_tools.get(), tool)):
+            async with _holding_failure(ctx):
+                yield
+    finally:
+        del scope.idle[tool]
+        scope.update()
 
 
 @contextmanager
-def unchanged(ctx: Context, value: object, name: str, tool: str, advice: str) -> Iterator[None]:
-    """Fail the task if `value`, which the framework calls `name`, changes in a tool's step.
+def idle(ctx: Context) -> Iterator[None]:
+    """Let no failure wait for the tools that enclose the block."""
+    scope, tools = _scope(ctx), _tools.get()
 
-    A replay would skip the change. It cannot be recorded either: tools run in parallel, and tasks may share the object.
-    """
-    before = snapshot(value)
+    def count(change: int) -> None:
+        for tool in scope.idle.keys() & tools:
+            scope.idle[tool] += change
+        scope.update()
+
+    count(1)
     try:
         yield
     finally:
-        if (path := first_change(before, snapshot(value))) is not None:
-            error = PermanentError(f"{name}{path} changed during tool {tool!r}, which a replay would skip; {advice}")
-            ctx._replay.abort(error)  # The framework may show a tool's error to the model and go on.
-            raise error
+        count(-1)
 
 
-def check_context(ctx: object, what: str) -> None:
-    """Raise PermanentError unless this is the context of an async handler, used on that handler's event loop."""
-    if not isinstance(ctx, Context) or ctx._loop is not asyncio.get_running_loop():
-        raise PermanentError(f"{what} needs an async handler; declare the task with `async def`, and await the agent")
+@contextmanager
+def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Give a context variable a value for the block."""
+    reset = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(reset)
+
+
+@asynccontextmanager
+async def _holding_failure(ctx: Context) -> AsyncIterator[None]:
+    try:
+        yield
+    except (Exception, Throttled):
+        for _ in range(START_TURNS):
+            await asyncio.sleep(0)
+        _scope(ctx).waiters.append(alone := asyncio.Event())
+        with idle(ctx):
+            await alone.wait()
+        raise
+
+
+def _scope(ctx: Context) -> _Scope:
+    return _step_scope.get() or _scopes.setdefault(ctx, _Scope())

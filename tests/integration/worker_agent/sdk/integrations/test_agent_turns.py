@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
-from coordinator.common.model.errors import TaskFailed
+from coordinator.common.model.errors import TaskCancelled, TaskFailed
 from tests.support.apps.frameworks import app, openai_agents, pydantic_ai
 from tests.support.drivers.turn import attempts, journal
+from tests.support.samples import block
 from tests.support.servers.scripted_model import ScriptedModel, call, script
 from tests.support.waiting import eventually
 from worker_agent import PermanentError, Throttled
+from worker_agent.sdk.outages import find_outage
 from worker_agent.sdk.testing import AppTester
 
 
@@ -41,6 +43,138 @@ async def requests_of(tester: AppTester, task_id: str, count: int = 1) -> list[d
     return [each for each in tester.output if isinstance(each, dict) and each["signal"] in tester.waits_for(task_id)]
 
 
+async def next_prompt(tester: AppTester, model: ScriptedModel, chat: str) -> list[str]:
+    """Run another turn, and outline its prompt: "user", "assistant", or for a tool's call and its output the output."""
+    await tester.run(chat, {"message": "and now?"}, user="ann")
+    items = model.requests.pop()["input"]
+    calls, outputs = ([each["call_id"] for each in items if field in each] for field in ("arguments", "output"))
+    assert sorted(calls) == sorted(outputs) == sorted(set(calls))
+    texts = (each.get("output") or each.get("role") for each in items if "arguments" not in each)
+    return [text.partition(":")[0].rpartition("/")[2] for text in texts if text != "system"]
+
+
+async def cancel_at(tester: AppTester, model: ScriptedModel, task_id: str, *places: str) -> None:
+    await eventually(
+        "the turn gets there",
+        lambda: model.visits(places[0].partition("/")[0]).keys() >= {each.partition("/")[2] for each in places},
+    )
+    tester.cancel(task_id)
+    with pytest.raises(TaskCancelled):
+        await tester.result(task_id)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize(("place", "kept"), [("model/0", []), ("refund", ["Outcome unknown"]), ("model/1", ["refund"])])
+async def test_a_cancelled_turn_stays_in_the_conversation(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool, place: str, kept: list[str]
+) -> None:
+    """The user's message and a finished tool call stay, and the outcome of a tool that was cut off is unknown."""
+    model.hold(f"{job}/{place}")
+    message = script(job, [call("work", place=f"{job}/refund")], "it is all refunded")
+    await cancel_at(
+        tester, model, tester.send(chat, {"message": message, "stream": stream}, user="ann"), f"{job}/{place}"
+    )
+    assert await next_prompt(tester, model, chat) == ["user", *kept, "user"]
+    assert await next_prompt(tester, model, chat) == ["user", *kept, "user", "assistant", "user"]
+
+
+@pytest.mark.parametrize("size", [0, 7 << 20])
+async def test_a_finished_tool_stays_while_a_parallel_one_is_cut_off(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str, size: int
+) -> None:
+    """Its result is stored with its step, even if it exceeds one write."""
+    model.hold(f"{job}/held")
+    message = script(job, [call("work", place=f"{job}/held"), call("work", place=f"{job}/refund", size=size)], "done")
+    task_id = tester.send(chat, {"message": message}, user="ann")
+    await eventually("it is recorded", lambda: any("work" in each.name for each in journal(tester, task_id)))
+    await cancel_at(tester, model, task_id, f"{job}/held")
+    assert await next_prompt(tester, model, chat) == ["user", "Outcome unknown", "refund", "user"]
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_a_failed_turn_stays_and_finishes_in_its_place(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
+) -> None:
+    """When the task is tried again after a later turn, nothing is doubled, and the tool's result is stored once."""
+    arguments = {"message": script(job, [call("work", place=f"{job}/refund")], "done"), "stream": stream}
+    model.fail(f"{job}/model/1", 400)
+    with pytest.raises(Exception, match="scripted"):
+        await tester.run(chat, arguments, user="ann", task_id=job)
+    assert await next_prompt(tester, model, chat) == ["user", "refund", "user"]
+    await tester.run(chat, arguments, user="ann", task_id=job)
+    assert await next_prompt(tester, model, chat) == ["user", "refund", "assistant", "user", "assistant", "user"]
+    assert str(tester.state["ann"]).count("worked at") == 1
+
+
+async def test_a_retry_that_reads_the_conversation_anew_does_not_see_its_own_message(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str
+) -> None:
+    """A read is forgotten together with a failure before it."""
+    arguments = {"message": script(f"{job}/unprepared", "done")}
+    model.fail(f"{job}/unprepared/model/0", 503)
+    await run_through_outage(tester, chat, arguments, job)
+    assert [each["role"] for each in model.requests[-1]["input"]] == ["user"]
+    assert await next_prompt(tester, model, chat) == ["user", "assistant", "user"]
+
+
+async def run_through_outage(tester: AppTester, chat: str, arguments: dict[str, Any], job: str) -> Any:
+    with pytest.raises(Exception, match=r"scripted|down") as caught:
+        await tester.run(chat, arguments, user="ann", task_id=job)
+    assert find_outage(caught.value)
+    return await tester.run(chat, arguments, user="ann", task_id=job)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("place", ["model/1", "a/model/0", "down"])
+async def test_an_outage_beside_a_busy_delegate_is_tried_again(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool, place: str
+) -> None:
+    """Steps that its siblings begin later do not make it permanent, and the usage is as without it."""
+    busy = script(f"{job}/b", [call("work", place=f"{job}/b/1")], [call("work", place=f"{job}/b/2")], "b")
+    calls = [call("delegate", input=script(f"{job}/a", "a")), call("delegate", input=busy)]
+    calls.append(call("work", place=f"{job}/{'down' if place == 'down' else 'up'}"))
+    if place != "down":
+        model.fail(f"{job}/{place}", 503)
+    result = await run_through_outage(tester, chat, {"message": script(job, calls, "done"), "stream": stream}, job)
+    assert (result["text"], result["requests"]) == ("done", 6)
+    assert {each: count for each, count in model.visits(job).items() if count != 1} == {place: 2}
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_no_tool_that_waits_for_its_turn_starts_after_an_outage(
+    tester: AppTester, chat: str, job: str, stream: bool
+) -> None:
+    """Its step would make the outage permanent."""
+    calls = [call("work", place=f"{job}/down"), call("add", item="tea"), call("add_in_step", item="jam")]
+    result = await run_through_outage(tester, chat, {"message": script(job, calls, "done"), "stream": stream}, job)
+    assert result["cart"] == ["tea", "jam"]
+
+
+async def test_a_tool_has_step_options(tester: AppTester, model: ScriptedModel, chat: str, job: str) -> None:
+    """One is retried within the attempt. Another is cut off, and is reported as unknown instead of being repeated."""
+    model.fail(f"{job}/insist", 500)
+    calls = [call("insist", place=f"{job}/insist")], [call("once", place=f"{job}/busy")]
+    arguments = {"message": script(job, *calls, "done")}
+    with pytest.raises(Throttled):
+        await tester.run(chat, arguments, user="ann", task_id=job)
+    await tester.run(chat, arguments, user="ann", task_id=job)
+    assert (model.visits(job)["insist"], model.visits(job)["busy"]) == (2, 1)
+    assert "Outcome unknown" in json.dumps(model.requests[-1])
+
+
+@pytest.mark.usefixtures("bubblewrap")
+async def test_the_shell_runs_in_the_workspace(tester: AppTester, model: ScriptedModel, chat: str, job: str) -> None:
+    """Its commands are not repeated after a wait, and their files last."""
+    twice = [call("shell", command="echo -n x >> file")] * 2
+    task_id = await tester.start(chat, {"message": script(job, twice, [call("pay", place=job)], "ok")}, user="ann")
+    [request] = await requests_of(tester, task_id)
+    await tester.advance(86_400)
+    await tester.signal(task_id, request["signal"])
+    await tester.result(task_id)
+    await tester.run(chat, {"message": script(job, [call("shell", command="cat file; pwd; exit 3")], "ok")}, user="ann")
+    assert model.requests[-1]["input"][-1]["output"] == "xx/workspace\n[exit status 3]"
+
+
 @pytest.mark.parametrize("stream", [True, False])
 async def test_each_user_has_a_conversation(tester: AppTester, framework: str, chat: str, stream: bool) -> None:
     async def say(user: str, message: str) -> Any:
@@ -61,7 +195,6 @@ async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothi
     with pytest.raises(Throttled):
         await tester.run(chat, arguments, user="ann", task_id=job)
     assert model.visits(job) == {"model/0": 1, "twin": 2, "model/1": 1, "busy": 1}
-    assert not tester.state["ann"]
     assert (await tester.run(chat, arguments, user="ann", task_id=job))["text"] == "all done"
     assert model.visits(job) == {"model/0": 1, "twin": 2, "model/1": 1, "busy": 2, "model/2": 1}
     before, after = ([each["output"] for each in body["input"] if "output" in each] for body in model.requests[-2:])
@@ -70,9 +203,8 @@ async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothi
 
 
 async def test_an_interrupting_message_lets_a_tool_finish(
-    tester: AppTester, model: ScriptedModel, chat: str, job: str, monkeypatch: pytest.MonkeyPatch
+    tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
-    monkeypatch.setattr("worker_agent.sdk.replay.inbox.START_GRACE_S", 0)
     arguments = {"message": script(job, [call("work", place=f"{job}/slow")], "done")}
     turn = asyncio.create_task(tester.run(chat, arguments, user="ann"))
     await eventually("the tool runs", lambda: "slow" in model.visits(job))
@@ -103,7 +235,8 @@ async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     yes, no = await requests_of(tester, task_id, 2)
     assert (yes["tool"], yes["arguments"]) == ("pay", {"place": f"{job}/yes"})
     await tester.advance(86_400)
-    assert (await tester.run(chat, {"message": "meanwhile"}, user="ann"))["text"] == "2: meanwhile"
+    waiting = ["This call has not run"] * 2
+    assert sorted(await next_prompt(tester, model, chat)) == [*waiting, "assistant", "free", "user", "user", "user"]
     await tester.signal(task_id, no["signal"], "Too expensive.")
     await tester.signal(task_id, yes["signal"], True)
     await tester.signal(task_id, yes["signal"], True)
@@ -117,6 +250,7 @@ async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     assert sum(isinstance(each, dict) for each in tester.output) == 3
     assert attempts(tester, task_id) > 2, "it left memory"
     assert (await tester.run(chat, {"message": "bye"}, user="ann"))["text"] == "4: bye"
+    assert model.requests[-1]["input"][-3]["content"] == "and now?", "turns are in the order of their starts"
     kinds = [each.get("type") for each in model.requests[-1]["input"]]
     assert kinds.count("function_call") == kinds.count("function_call_output") == 4
 
@@ -135,12 +269,24 @@ async def test_a_turn_fails_if_its_conversation_is_replaced_while_it_waits(
     assert model.visits(job) == {"model/0": 1}
 
 
-async def test_a_step_that_changes_the_tools_shared_object_fails_the_task(
+async def test_a_replay_repeats_the_changes_of_parallel_tools_to_their_shared_object(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
-    with pytest.raises(PermanentError, match=r"(deps|context)\.items\[0\] changed during tool 'add_in_step'"):
-        await tester.run(chat, {"message": script(job, [call("add_in_step", item="tea")], "done")}, user="ann")
-    assert model.visits(job) == {"model/0": 1}
+    """They keep the order in which they were made, also if one of the tools runs only in the second attempt."""
+    places = {"bag": "down", "tea": "slow", "jam": "fast"}
+    calls = [call("add_in_step", item=item, place=f"{job}/{place}") for item, place in places.items()]
+    result = await run_through_outage(tester, chat, {"message": script(job, calls, "done")}, job)
+    assert result["cart"] == ["jam", "tea", "bag"]
+    assert model.visits(job) == {"model/0": 1, "model/1": 1, "down": 2, "slow": 1, "fast": 1}
+
+
+async def test_a_change_without_a_json_form_fails_the_task(
+    tester: AppTester, model: ScriptedModel, chat: str, job: str
+) -> None:
+    """The error names the field and the tool, and the tool's result stays in the conversation."""
+    with pytest.raises(PermanentError, match=r"(deps|context)\.client got a value without a JSON form .*add_in_step"):
+        await tester.run(chat, {"message": script(job, [call("add_in_step", item="client")], "done")}, user="ann")
+    assert await next_prompt(tester, model, chat) == ["user", "added", "user"]
 
 
 async def test_a_tool_outside_a_step_changes_that_object_once_in_each_replay(
@@ -162,8 +308,7 @@ async def test_a_message_may_exceed_a_log_entry(
     assert (await tester.run(chat, {"message": "more"}, user="ann"))["text"] == "2: more"
     assert "x" * (3 << 20) in json.dumps(model.requests.pop())
     await tester.run(f"{framework}.forget", user="ann")
-    assert not tester.state["ann"]
-    assert not tester.blobs["ann"]
+    assert not tester.state["ann"].get("history")
 
 
 async def test_the_text_of_a_broken_stream_is_retracted(
@@ -201,3 +346,12 @@ async def test_the_example_refunds_after_an_approval(model: ScriptedModel, examp
         await tester.signal(task_id, (await requests_of(tester, task_id))[0]["signal"])
         assert await tester.result(task_id) == "It is refunded."
     assert "Order 7 is refunded." in json.dumps(model.requests[-1])
+
+
+async def test_the_adapter_of_the_guide_stores_each_turn_once() -> None:
+    """The example runs as it is printed."""
+    exec(block("frameworks/adapter.md", "Write an adapter"), names := dict[str, Any]())
+    async with AppTester(names["app"]) as tester:
+        for message in "ab":
+            assert await tester.run("chat", {"message": message}, user="ann") == "done"
+        assert tester.state["ann"]["history"] == [x for each in "ab" for x in (each, "refund", "refunded", "done")]

@@ -131,13 +131,28 @@ def test_a_replayed_turn_is_charged_once(client: ClusterClient, model: ScriptedM
     message = script(job, [call("work", place=f"{job}/busy")], [call("pay", place=f"{job}/pay")], "paid")
     task = client.tasks.submit(chat, {"message": message}, user=job)
     request = next(stream := task.stream(WAIT_S))
-    assert client.tasks.submit(chat, {"message": "meanwhile"}, user=job).result(WAIT_S)["text"] == "1: meanwhile"
+    assert client.tasks.submit(chat, {"message": "meanwhile"}, user=job).result(WAIT_S)["text"] == "2: meanwhile"
     wait_until(lambda: task.get().attempts[-1].finished_unix_ms, "the task has left memory")
     task.signal(request["signal"])
     assert list(stream) == ["paid"]
     assert len(task.get().attempts) == 3
     assert model.visits(job) == {"model/0": 1, "busy": 2, "model/1": 1, "pay": 1, "model/2": 1}
     assert charged_tokens(client, job) == 4 * TOKENS
+
+
+@pytest.mark.behaviour
+@both
+def test_a_turn_outlasts_an_outage_and_a_cancellation(client: ClusterClient, model: ScriptedModel, chat: str) -> None:
+    """After a 503, the turn goes on by itself. After the Stop button, the next prompt has its request and its tool."""
+    job = unique_name("job")
+    model.fail(f"{job}/model/0", 503)
+    model.hold(f"{job}/model/1")
+    message = script(job, [call("work", place=f"{job}/refund")], "a b c d e f")
+    task = client.tasks.submit(chat, {"message": message}, user=job)
+    model.wait_held(f"{job}/model/1")
+    task.cancel()
+    assert client.tasks.submit(chat, {"message": "more"}, user=job).result(WAIT_S)["text"] == "2: more"
+    assert str(model.requests[-1]).count(f"worked at {job}/refund") == 1
 
 
 def stored_bytes(client: ClusterClient, user: str) -> tuple[int, int]:

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import date
 from typing import Any
+from uuid import uuid4
 
 import agents
 import pytest
@@ -24,7 +25,7 @@ from tests.support.drivers.turn import approve_later, make_tester, run_turn
 from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, script
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent import BlockingContext, Context, PermanentError
-from worker_agent.sdk.integrations.openai_agents import StateSession, run
+from worker_agent.sdk.integrations.openai_agents import StateSession, run, run_streamed
 
 
 @pytest.mark.parametrize("stream", [True, False])
@@ -40,6 +41,68 @@ async def test_a_handoff_keeps_the_agents_and_their_steps(model: ScriptedModel, 
 
         assert await run_turn(turn) == ["paid", True, 3 * TOKENS]
     assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "pay"], 1)
+
+
+class Trip(BaseModel):
+    flight: str = ""
+    day: date | None = None
+    greeting: str = ""
+
+
+@pytest.mark.parametrize("resume", [True, False])
+async def test_the_next_turn_has_the_context_and_the_last_agent(job: str, resume: bool) -> None:
+    """What a tool or a handoff's hook has changed is kept, as the first attempt saw it. Other fields are fresh."""
+    flights = []
+
+    @function_tool
+    def book(run: agents.RunContextWrapper[Trip]) -> str:
+        run.context.day = date(2030, 1, 2)
+        flights.append(run.context.flight)
+        return "booked"
+
+    def pick_flight(run: agents.RunContextWrapper[Trip]) -> None:
+        run.context.flight = uuid4().hex
+
+    seats = Agent[Trip](name="seats", model="gpt-4o", tools=[book, pay])
+    triage = Agent[Trip](name="triage", model="gpt-4o", handoffs=[agents.handoff(seats, on_handoff=pick_flight)])
+    seats.handoffs.append(triage)
+
+    async def turn(ctx: Context, message: str) -> list[Any]:
+        session, trip = StateSession(ctx, resume=resume), Trip(greeting=message[:2])
+        result = await run(ctx, triage, message, session=session, context=trip, approve=approve_later)
+        return [result.last_agent.name, trip.flight, trip.day and trip.day.year, trip.greeting]
+
+    message = script(job, [call("transfer_to_seats")], [call("book")], [call("pay", place=job)], "done")
+    async with make_tester(turn) as tester:
+        assert await tester.run("turn", {"message": message}, user="ann") == ["seats", *flights, 2030, '{"']
+        for _ in range(2):
+            kept = ["seats", *flights, 2030] if resume else ["triage", "", None]
+            assert await tester.run("turn", {"message": "hi"}, user="ann") == [*kept, "hi"]
+
+
+async def test_streamed_events_are_live_and_come_again_in_a_replay(model: ScriptedModel, job: str) -> None:
+    """What the handler emits for them is not doubled by a wait or by a reply that breaks off."""
+    message = script(job, [call("pay", place=f"{job}/pay")], "a b c d e f")
+
+    async def turn(ctx: Context) -> Any:
+        result = run_streamed(ctx, agent, message, session=StateSession(ctx), approve=approve_later)
+        event: Any
+        async for event in result.stream_events():
+            if event.type == "run_item_stream_event":
+                await ctx.emit(f"<{event.name}>")
+            elif event.type == "raw_response_event" and event.data.type == "response.output_text.delta":
+                await ctx.emit(event.data.delta)
+        return result.final_output
+
+    model.hold(place := f"{job}/model/1")
+    async with make_tester(turn) as tester:
+        first = asyncio.ensure_future(tester.run("turn", user="ann", task_id=job))
+        await eventually("text arrives before the reply ends", lambda: "a " in tester.output)
+        model.disconnect(place)
+        assert isinstance((await asyncio.gather(first, return_exceptions=True))[0], Exception)
+        assert await tester.run("turn", user="ann", task_id=job) == "a b c d e f"
+        assert "".join(tester.output) == "<tool_called><tool_output>a b c d e f<message_output_created>"
+    assert model.visits(job) == {"model/0": 1, "pay": 1, "model/1": 2}
 
 
 @pytest.mark.parametrize("on_stream", [None, lambda _: None])

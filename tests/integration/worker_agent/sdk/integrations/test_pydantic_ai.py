@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
@@ -38,15 +39,16 @@ async def test_the_other_ways_to_run_an_agent_are_durable(model: ScriptedModel, 
 
     async def turn(ctx: Context) -> Any:
         if method == "run_stream":
-            async with agent.run_stream(message) as stream:
-                return await stream.get_output()
-        async with agent.iter(message) as run:
-            async for _ in run:
-                pass
-        return run.result and run.result.output
+            async with agent.run_stream(message, capabilities=[History(ctx)]) as stream:
+                await stream.get_output()
+        else:
+            async with agent.iter(message, capabilities=[History(ctx)]) as run:
+                async for _ in run:
+                    pass
+        return vars((await History(ctx).load())[5].parts[0])["content"]
 
     async with make_tester(turn) as tester:
-        assert await tester.run("turn", task_id=job) == "done"
+        assert await tester.run("turn", user="ann", task_id=job) == "done"
         assert attempts(tester, job) > 1, "it left memory"
     assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "work", "pay"], 1)
 
@@ -107,12 +109,62 @@ async def test_a_history_keeps_binary_content() -> None:
 
     async def turn(ctx: Context) -> None:
         result = await agent.run(["Look:", BinaryContent(bytes(range(256)) * 8000, media_type="application/pdf")])
-        await History(ctx).append(result.new_messages())
+        await History(ctx).add(result.new_messages())
         await ctx.sleep(3600)
         loaded: Any = await History(ctx).load()
         assert loaded[0].parts[0].content[1].data == bytes(range(256)) * 8000
 
     await run_turn(turn)
+
+
+async def test_the_turns_of_one_task_see_each_other(model: ScriptedModel) -> None:
+    """Clearing, adding and running keep their order. The system prompt is stored once."""
+    agent = make_agent(system_prompt="Be brief.")
+
+    async def turn(ctx: Context) -> list[str]:
+        history, replies = History(ctx), []
+        for message in "abcd":
+            result = await agent.run(message, message_history=await history.load(), capabilities=[history])
+            replies.append(result.output)
+            if message == "b":
+                await history.clear()
+                await history.add(result.all_messages()[:2])
+        return [*replies, str(len(await history.load()))]
+
+    assert await run_turn(turn) == ["1: a", "2: b", "2: c", "3: d", "6"]
+    assert str(model.requests[-1]).count("Be brief.") == 1
+
+
+async def test_a_run_that_ends_with_deferred_calls_is_continued_by_the_next(model: ScriptedModel, job: str) -> None:
+    """Only the calls of an unfinished turn are answered for it."""
+    tools = [Tool(work_at, name="pay", requires_approval=True)]
+    agent = Agent("openai-chat:gpt-4o", name="a", tools=tools, capabilities=[Durability[None](approve=None)])
+
+    async def turn(ctx: Context) -> Any:
+        history, message = History(ctx), script(job, [call("pay", place=f"{job}/pay")], "done")
+        asked: Any = await agent.run(message, capabilities=[history], output_type=[str, DeferredToolRequests])
+        answers = asked.output.build_results(approve_all=True)
+        await agent.run(message_history=await history.load(), deferred_tool_results=answers, capabilities=[history])
+        return [part.part_kind for each in await history.load() for part in each.parts]
+
+    assert await run_turn(turn) == ["user-prompt", "tool-call", "tool-return", "text"]
+
+
+@dataclass
+class Tables:
+    output: dict[str, asyncio.Lock] = field(default_factory=dict)
+
+
+async def test_deps_that_collect_values_without_a_json_form_are_refused_at_once(model: ScriptedModel, job: str) -> None:
+    """No model call is paid and no tool runs."""
+
+    async def turn(ctx: Context) -> None:
+        agent: Any = make_agent()
+        await agent.run(script(job, [call("work", place=f"{job}/work")], "done"), deps=Tables())
+
+    with pytest.raises(PermanentError, match=r"deps\.output is declared to collect .* durable=False"):
+        await run_turn(turn)
+    assert not model.visits(job)
 
 
 class Custom(AbstractToolset[None]):

@@ -16,6 +16,7 @@ from worker_agent import App, Context
 from worker_agent.sdk.in_memory.attempt import MemoryAttempt
 from worker_agent.sdk.integrations.pydantic_ai import Durability
 from worker_agent.sdk.testing import AppTester
+from worker_agent.tasks.executor.attempt import PATIENCE_S
 
 
 class Engine:
@@ -74,5 +75,7 @@ class TestDurability(DurableEngineSuite):
     @pytest.fixture
     async def engine(self, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
         monkeypatch.setenv("PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS", "1")
+        # A recovery sits out the suite's own timeouts, and as a new task it gets no credit for the original's time.
+        monkeypatch.setattr("worker_agent.sdk.in_memory.attempt.PATIENCE_S", PATIENCE_S)
         async with (engine := Engine()).tester:
             yield engine
