@@ -51,6 +51,8 @@ class Invocation(NamedTuple):
     """Such as "P0"."""
     patience_s: float = 1.0
     """How long a replay may be blocked by an unclaimed entry before its task is paused."""
+    was_paused: bool = False
+    """Whether a replay that has run out of patience should `Linger` first."""
 
 
 @dataclass(frozen=True)
@@ -209,6 +211,11 @@ class StartStep(Request[int]):
 
     frees_space: bool = False
     """As in `Changes`. Without it, a task that cannot commit because its user is full ends here."""
+
+
+@dataclass(frozen=True)
+class Linger(Request[None]):
+    """Return when a blocked replay should give up. Until then it holds no slot, and makes way for any other task."""
 
 
 @dataclass(frozen=True)
@@ -457,6 +464,7 @@ RuntimeRequest: TypeAlias = (
     | ReadJournal
     | Append
     | StartStep
+    | Linger
     | Now
     | Commit
     | ForgetReads

@@ -43,6 +43,7 @@ from worker_agent.sdk.runtime import (
     FreezeSandbox,
     Invocation,
     JournalEntry,
+    Linger,
     ListBlobs,
     ListSchedules,
     Now,
@@ -288,6 +289,8 @@ class MemoryAttempt:
             case StartStep() | Now():
                 self.unrecorded_steps += isinstance(request, StartStep)
                 return request.respond(cluster.clock.wall_ms())
+            case Linger():
+                return request.respond(None)
             case Wait():
                 return request.respond(await self._wait(request))
             case DropSignals(ids):

@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
@@ -53,6 +54,7 @@ from worker_agent.sdk.runtime import (
     ForgetReads,
     Invocation,
     JournalEntry,
+    Linger,
     Now,
     R,
     ReadJournal,
@@ -97,6 +99,8 @@ class Replay:
         self.branches = Branches()
         self.order = Order(self.branches, self._pass_commit, self._pause)
         self.order.patience_s = invocation.patience_s
+        if invocation.was_paused:
+            self.order.linger = partial(runtime.call, Linger())
         self.waits = Waits(self, runtime)
         self.files = StepFiles(self.fail)
         self.kept = KeptValues(blob_bytes_max)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from worker_agent.sdk.replay.branches import Branches
 from worker_agent.sdk.replay.journal import Record
@@ -38,6 +39,8 @@ class Order:
         """The number of the last call that has returned."""
         self.open_calls = 0
         self.patience_s = 0.0
+        self.linger: Callable[[], Awaitable[None]] | None = None
+        """Awaited when the patience has run out, to extend it."""
         self._branches = branches
         self._on_commit = on_commit
         self._on_stuck = on_stuck
@@ -50,7 +53,7 @@ class Order:
         self._new_calls: dict[asyncio.Future[None], str] = {}
         self._waiting = 0
         self._is_settling = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | asyncio.Future[None] | None = None
 
     def load(self, records: Iterable[Record], last_number: int) -> None:
         """Take the entries of earlier attempts. The commit point of a wait needs no claim, as it follows its start."""
@@ -160,12 +163,19 @@ class Order:
             self._is_settling = False
             self._advance()
 
-    def _expire(self, missing: Record) -> None:
+    def _expire(self, missing: Record, has_lingered: bool = False) -> None:
         self._timer = None
-        if missing in self._unclaimed and (self._waiting or self._new_calls):
+        if missing not in self._unclaimed or not (self._waiting or self._new_calls):
+            self._advance()
+        elif has_lingered or not self.linger:
             self._on_stuck(missing, self.difference())
         else:
-            self._advance()
+            self._timer = asyncio.ensure_future(self.linger())
+            self._timer.add_done_callback(partial(self._end_lingering, missing))
+
+    def _end_lingering(self, missing: Record, lingering: asyncio.Future[None]) -> None:
+        if not lingering.cancelled() and not lingering.exception() and lingering is self._timer:
+            self._expire(missing, has_lingered=True)
 
     def difference(self) -> str:
         """Say what the handler does instead of claiming the next entry."""

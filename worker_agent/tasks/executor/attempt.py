@@ -43,6 +43,7 @@ from worker_agent.sdk.runtime import (
     FreezeSandbox,
     Invocation,
     JournalEntry,
+    Linger,
     ListBlobs,
     ListSchedules,
     Now,
@@ -78,7 +79,7 @@ from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.lines import LineLimiter
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
-from worker_agent.tasks.executor.pause import Pause, TimeLimit, resident_s
+from worker_agent.tasks.executor.pause import FULL, Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
@@ -91,7 +92,7 @@ RELEASE_DELAY_S = 1.0
 PROGRESS_REPORT_S = 5.0
 """Progress is reported at most this often, so a short task sends no report."""
 PATIENCE_S = 3.0
-"""See `Invocation.patience_s`. It doubles with each pause, up to the task's timeout."""
+"""See `Invocation.patience_s`. Lingering doubles it with each pause, up to the task's timeout."""
 _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
 
 _log = logging.getLogger(__name__)
@@ -443,6 +444,11 @@ class Attempt:
                 self._limit.update(is_idle=False, renews=True)
                 self.pause.note_commit()
                 return request.respond(None)
+            case Linger():
+                linger_s = min(PATIENCE_S * (2 ** min(self._assignment.pauses, 30) - 1), self._assignment.timeout_s)
+                if len(self._services.idle_attempts) < FULL:
+                    await self.quotas.wait_unallocated(self.pause.linger(linger_s), lambda _: False)
+                return request.respond(None)
             case Wait():
                 return request.respond(await self._wait(request))
             case DropSignals(ids):
@@ -521,7 +527,8 @@ def invocation_of(assignment: dispatch_pb2.TaskAssignment) -> Invocation:
         assignment.user_key.hex(),
         not assignment.isolate,
         model.CLASSES[assignment.priority].name,
-        PATIENCE_S * 2 ** min(assignment.pauses, 10),
+        PATIENCE_S,
+        assignment.pauses > 0,
     )
 
 

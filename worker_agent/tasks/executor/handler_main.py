@@ -50,7 +50,7 @@ from worker_agent.sdk.outages import classify
 from worker_agent.sdk.replay.failures import is_replayed
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-from worker_agent.sdk.runtime import Append, Changes, Invocation, R, Request, Response, Result, Wait
+from worker_agent.sdk.runtime import Append, Changes, Invocation, Linger, R, Request, Response, Result, Wait
 from worker_agent.sdk.threads import carry_context
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
 from worker_agent.tasks.executor.commands import (
@@ -103,7 +103,7 @@ class _RemoteRuntime(NamedTuple):
         if isinstance(request, Append) and request.is_lazy:
             return self.channel.note(self.number, *(list(vars(each).values()) for each in request.entries))
         # A wait that the handler has given up must not count as part of a cycle. Effects always run to their end.
-        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result | Wait))
+        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result | Wait | Linger))
 
 
 class _Service:

@@ -96,12 +96,12 @@ class Pause:
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
         self._changed = asyncio.Event()
-        self._has_progressed = self._must_yield = self.must_leave = False
+        self._has_progressed = self._must_yield = self.must_leave = self._is_lingering = False
 
     @property
     def is_idle(self) -> bool:
         """Whether the handler waits, and has no step in flight."""
-        return self._request is not None and self._request.activity != "running"
+        return self._is_lingering or (self._request is not None and self._request.activity != "running")
 
     def current_wait(self) -> WakeCondition | None:
         """Return what the handler waits for, if anything."""
@@ -147,6 +147,19 @@ class Pause:
         if wakeup.must_suspend:
             self.condition = _condition(request)
         return wakeup
+
+    async def linger(self, duration_s: float) -> None:
+        """Be idle for a time, or until the attempt must yield or leave."""
+        self._is_lingering = True
+        self._on_change()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(duration_s):
+                    while not (self._must_yield or self.must_leave):
+                        await self._changed.wait()
+        finally:
+            self._is_lingering = False
+            self._on_change()
 
     def _outcome(self, request: Wait, stay_s: float) -> Wakeup | None:
         now_ms = self._clock.wall_ms()

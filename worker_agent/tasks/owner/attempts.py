@@ -117,7 +117,8 @@ class Attempt(Claim):
         """A commit that waits for the user's pending writes, and the writes after it."""
         self._ended_ids: set[str] = set()
         """Tasks of other homes whose end it has been told of."""
-        self._has_waited = self._must_yield = False
+        self._has_waited = row.task.pauses > 0  # Its replay may well be blocked again.
+        self._must_yield = self._has_waited and self.owner.has_followers_in_line(entry)
         if entry.is_in_outage and entry.line:  # It may be the attempt that ends the outage.
             entry.line.held_until_ms = self.owner.clock.wall_ms()
         entry.attempt = instance.claims[self.id] = self

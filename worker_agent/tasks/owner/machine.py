@@ -563,9 +563,11 @@ class Owner:
 
     def resume(self, entry: Entry, version: str = "") -> None:
         """Try a paused task again now, on an instance with this version of the app if there is one."""
-        if cast(LiveTask, entry).is_suspended:
-            entry.due_ms, entry.version = self.clock.wall_ms(), version
-            self._unarmed.append(cast(LiveTask, entry))
+        if (live := cast(LiveTask, entry)).is_suspended:
+            live.due_ms, live.version = self.clock.wall_ms(), version
+            self._unarmed.append(live)
+        elif live.attempt and version:
+            live.attempt.ask_to_yield()
 
     def park(self, entry: Entry) -> None:
         """Take a ready task out of its queue while this owner is stalled."""

@@ -40,6 +40,21 @@ async def approve(ctx: Context) -> str:
     return "approved"
 
 @app.task(attempts_max=1)
+async def dawdle(ctx: Context) -> int:
+    async def late() -> None:
+        await asyncio.sleep(0 if ctx.attempt == 1 else 3.5)
+        await ctx.step("late", int)
+
+    async def early() -> None:
+        await asyncio.sleep(0.1 if ctx.attempt == 1 else 0)
+        await ctx.step("early", int)
+
+    await asyncio.gather(late(), early())
+    if ctx.attempt == 1:
+        raise Outage("replay it")
+    return ctx.attempt
+
+@app.task(attempts_max=1)
 async def think(ctx: Context, until: str) -> list[int]:
     async def reply() -> int:
         await ctx.emit("thinking")
@@ -106,6 +121,7 @@ def test_a_stream_tells_a_user_of_an_outage_without_its_cause(cluster: LocalClus
         assert b'"result": "sent"' in stream.read()
 
 
+@pytest.mark.full
 def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster: LocalCluster) -> None:
     """An operator can have it tried again, and the user's next task runs meanwhile."""
     client = cluster.client()
@@ -118,8 +134,19 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     wait_until(lambda: "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}"), "it is shown")
     assert clusterctl(cluster, "queues replay --all --paused") == "replayed 1 task"
     assert clusterctl(cluster, f"queues replay {task.id}") == "replayed 1 task"
+    wait_until(lambda: task.get().state == "running", "it is tried again")
+    assert client.tasks.submit("ask", {"message": "."}, user="bob").result(WAIT_S) == "sent"
+    last = [each for each in task.get().attempts if each.finished_unix_ms][-1]
+    assert last.finished_unix_ms - last.started_unix_ms < 12_000  # Its full patience.
     deploy(cluster, APP)
     assert task.result(WAIT_S) == "approved"
+
+
+@pytest.mark.full
+def test_a_slow_replay_gets_more_patience_after_a_pause(cluster: LocalCluster) -> None:
+    """It then finishes by itself."""
+    attempts = cluster.client().tasks.submit("dawdle").wait(WAIT_S).attempts
+    assert [each.outcome for each in attempts] == ["outage", "paused", "succeeded"]
 
 
 def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -241,6 +241,24 @@ def test_a_rollback_resumes_a_paused_task_at_once_on_the_restored_instance(fleet
     assert [(each.task_id, fleet.holder(task)) for each in fleet.assigned] == [(task, "w3")]
 
 
+@pytest.mark.parametrize("rival", ["earlier message", "later message", "version"])
+def test_the_retry_of_a_paused_task_is_asked_to_make_way(fleet: Fleet, rival: str) -> None:
+    """Its patience may be ten minutes."""
+    fleet.attach(app_version="bad")
+    fleet.submit("chat", user="ann")
+    fleet.finish("PAUSED")
+    if rival == "earlier message":
+        fleet.submit(user="bob")
+        fleet.wait(1)
+        fleet.submit("chat", user="ann")
+        fleet.finish()
+    else:
+        fleet.wait(1)
+        assert not fleet.assigned[0].news.must_yield
+        fleet.attach("w2", app_version="good") if rival == "version" else fleet.submit("chat", user="ann")
+    assert fleet.assigned[0].news.must_yield
+
+
 def test_a_paused_task_tries_each_version_once(fleet: Fleet) -> None:
     """It then backs off, and does not bounce between them."""
     for name in ("w1", "w2", "w3"):
