@@ -1,10 +1,11 @@
-"""Generated handlers with loops, branches, closures, caught errors and output, replayed after crashes."""
+"""Generated handlers with branches, races, closures, caught errors and output, replayed after crashes."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import json
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -30,7 +31,7 @@ def blocks(statement: st.SearchStrategy[Any]) -> st.SearchStrategy[Program]:
 
 
 STATEMENTS = st.recursive(
-    st.tuples(st.sampled_from(["step", "closure", "emit"]), st.sampled_from("ab")),
+    st.tuples(st.sampled_from(["step", "closure", "emit", "limited", "race", "timeout"]), st.sampled_from("ab")),
     lambda inner: (
         st.tuples(st.sampled_from(["loop", "nested", "if"]), blocks(inner))
         | st.tuples(st.just("gather"), st.lists(blocks(inner), min_size=2, max_size=3))
@@ -66,7 +67,7 @@ class Store:
             ordered = sorted(self.journal, key=lambda each: each.kind in ("output", "retraction"))
             end = int(request.cursor or 0) + 20
             return ordered[end - 20 : end], str(end) if end < len(ordered) else ""
-        return None
+        return 1
 
 
 async def pause(random: Random) -> None:
@@ -84,6 +85,8 @@ class World:
     """The place and input of the call that returned each nonce."""
     settled: dict[str, Any] = field(default_factory=dict)
     """The outcomes that no later attempt may change, by place in the program."""
+    winners: dict[str, int] = field(default_factory=dict)
+    limit: asyncio.Semaphore = field(init=False)
 
     async def tool(self, place: str, previous: int) -> int:
         assert place not in self.settled, "a finished step ran again"
@@ -108,6 +111,8 @@ class World:
                 results = await asyncio.gather(*runs)
                 value = results[-1][0]
                 output.append([each[1] for each in results])
+            elif kind in ("race", "timeout"):
+                value = await self.race(ctx, place, value, is_timeout=kind == "timeout")
             elif kind == "nested":
                 value, inner = await ctx.step("nested", self.run, ctx, body, place, branch, value)
                 output += inner
@@ -117,7 +122,8 @@ class World:
                     output += inner
             else:
                 try:
-                    result = await self.call(ctx, kind == "closure", body, place, branch, value)
+                    async with self.limit if kind == "limited" else nullcontext():
+                        result = await self.call(ctx, kind == "closure", body, place, branch, value)
                 except Unavailable as error:
                     assert error.args == (place,), "a step got another one's failure"  # noqa: PT017
                     failed.append(place)
@@ -127,6 +133,25 @@ class World:
                 self.settled |= dict.fromkeys(failed)
                 value = result
         return value, output
+
+    async def race(self, ctx: Context, place: str, value: int, is_timeout: bool) -> int:
+        """Book the winner of two branches, one of which starts late or is a timeout."""
+
+        async def late() -> None:
+            await asyncio.sleep(0.002)
+            if not is_timeout:
+                await ctx.step("late", self.dawdle, place)
+
+        racers = [asyncio.create_task(ctx.step("early", self.dawdle, place)), asyncio.create_task(late())]
+        await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+        winner = [each.cancel() for each in racers].index(False)
+        racers[winner].result()
+        await ctx.step("book", str, [place, winner])
+        assert self.winners.setdefault(place, winner) == winner, "both branches of a race were booked"
+        return value
+
+    async def dawdle(self, place: str) -> None:
+        await asyncio.sleep(self.random.choice([0, 0.002, 0.005]))
 
     async def call(self, ctx: Context, is_closure: bool, name: str, place: str, branch: str, value: int) -> int:
         if is_closure:
@@ -152,6 +177,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
 
     @app.task
     async def handler(ctx: Context) -> Any:
+        world.limit = asyncio.Semaphore()
         return await world.run(ctx, program, "", "", -1)
 
     async def attempt(number: int, calls: int) -> str:

@@ -1,4 +1,4 @@
-"""Generated handlers that wait in concurrent branches and races, and are suspended and crash at random."""
+"""Generated handlers that wait and commit beside concurrent branches, and are suspended and crash at random."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
 from tests.support.examples import examples
 from worker_agent import App, Context
-from worker_agent.sdk.errors import StateChanged, Suspended
+from worker_agent.sdk.errors import Released, Suspended
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import (
     Append,
@@ -36,9 +36,9 @@ from worker_agent.sdk.runtime import (
 )
 
 STATEMENTS = st.recursive(
-    st.tuples(st.sampled_from(["step", "count", "peek", "sleep", "wait_for", "race"]), st.none()),
+    st.tuples(st.sampled_from(["step", "count", "peek", "sleep", "wait_for", "select", "commit"]), st.none()),
     lambda inner: (
-        st.tuples(st.just("loop"), blocks(inner))
+        st.tuples(st.sampled_from(["loop", "background"]), blocks(inner))
         | st.tuples(st.just("gather"), st.lists(blocks(inner), min_size=2, max_size=3))
     ),
     max_leaves=8,
@@ -106,10 +106,13 @@ class World:
         return Wakeup(self.now_ms, list(oldest.values()))
 
     async def run(self, ctx: Context, program: Program, at: str) -> None:
+        started = []
         for number, (kind, body) in enumerate(program):
             place = f"{at}.{number}"
-            await pause(self.random)
-            if kind == "gather":
+            if kind == "background":
+                started.append(asyncio.create_task(self.run(ctx, body, f"{place}|")))
+                started[-1].add_done_callback(lambda task: task.cancelled() or task.exception())
+            elif kind == "gather":
                 await asyncio.gather(*(self.run(ctx, each, f"{place}|{n}") for n, each in enumerate(body)))
             elif kind == "loop":
                 for turn in range(2):
@@ -117,11 +120,12 @@ class World:
             else:
                 value = self.seen[place] = await self.do(ctx, kind, place)
                 assert self.settled.get(place, value) == value, "a replay differs before a commit point"
+        await asyncio.gather(*started)
 
     async def do(self, ctx: Context, kind: str, place: str) -> tuple[str, Any]:
-        seconds = 1 + Random(place).randrange(10**6) / 1000  # Equal waits may get each other's outcomes.
-        if kind == "step":
-            return kind, await ctx.step(place, self.tool)
+        seconds = 1 + Random(place).randrange(10**6) / 1000
+        if kind == "step" or ("|" in place and kind not in ("count", "peek")):  # Only the handler's own task waits.
+            return "step", await ctx.step(place, self.tool)
         if kind == "count":
             return kind, await ctx.state.put(place, await ctx.state.get(place, 0) + 1)  # type: ignore[func-returns-value]
         if kind == "peek":
@@ -133,12 +137,10 @@ class World:
             return kind, None
         if kind == "wait_for":
             return "signal", await ctx.wait_for("a", timeout_s=seconds)
-        racers = [asyncio.create_task(ctx.wait_for(name, timeout_s=seconds)) for name in "ab"]
-        for each in racers:  # A crash fails both.
-            each.add_done_callback(lambda task: task.cancelled() or task.exception())
-        (winner,), (loser,) = await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
-        loser.cancel()
-        return "signal", winner.result()
+        if kind == "commit":
+            return kind, await ctx.commit()  # type: ignore[func-returns-value]
+        selected = await ctx.select("a", "b", timeout_s=seconds)
+        return "signal", selected and selected.value
 
     async def tool(self) -> int:
         await pause(self.random)
@@ -156,7 +158,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
         world.calls_left, world.seen = crashes.pop() if crashes else 10**9, {}
         invocation = Invocation("t", number, "handler", "ann", "{}", "t", {}, may_resume=True)
         try:
-            _, changes, _ = await asyncio.create_task(Runner(app, SETTINGS).run(invocation, world))
+            _, changes = await asyncio.create_task(Runner(app, SETTINGS).run(invocation, world))
             break
         except (TaskCancelled, Suspended):
             world.calls_left = 0
@@ -170,7 +172,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     assert set(taken.values()) <= {1}, "a signal was taken twice"
 
 
-@settings(max_examples=examples(25))
+@settings(max_examples=examples(100))
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), max_size=4), st.integers())
 def test_changes_commit_once_and_waits_keep_their_outcomes(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))
@@ -199,8 +201,8 @@ async def test_a_suspended_parent_keeps_its_reads_until_a_write_conflicts() -> N
         await ctx.state.put("n", n + 1)
 
     invocation = Invocation("t", 2, "handler", "ann", "{}", "t", {}, may_resume=True)
-    for error in (Suspended, StateChanged):
+    for error in (Suspended, Released):
         with pytest.raises(error):
             await Runner(app, SETTINGS).run(invocation, world)
-    _, changes, _ = await Runner(app, SETTINGS).run(invocation, world)
+    _, changes = await Runner(app, SETTINGS).run(invocation, world)
     assert (seen, changes.writes) == ([0, 0, 5], {"n": "6"})
