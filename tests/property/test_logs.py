@@ -23,7 +23,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent import App, Context
 from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.runtime import ReadKeys, ReadLog
+from worker_agent.sdk.runtime import Invocation, ReadKeys, ReadLog
 from worker_agent.sdk.state import State
 from worker_agent.sdk.testing import AppTester
 from worker_agent.state import limits, logs, writes
@@ -87,7 +87,9 @@ class Shard:
             items = (await self.send(ReadRequest(user="ann", keys=[request.key]))).items
             return items[0].value.decode() if items else None
 
-        replay = Replay(runtime := cast(Any, SimpleNamespace(call=call)))
+        replay = Replay(
+            runtime := cast(Any, SimpleNamespace(call=call)), Invocation("t", 1, "turn", "ann", "{}", "t", {})
+        )
         result = await turn(State("ann", runtime, replay, 1 << 20))
         plain = [
             Mutation(key=key, delete=True) if text is None else Mutation(key=key, put=text.encode())

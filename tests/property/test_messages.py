@@ -7,7 +7,6 @@ import json
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
-from unittest import mock
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -16,7 +15,6 @@ from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, Store, blocks, pause
 from tests.support.examples import examples
 from worker_agent import App, Context
-from worker_agent.sdk.replay import order
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Invocation, JournalEntry, TakePending
 
@@ -67,7 +65,7 @@ class World:
     async def run(self, ctx: Context, program: Program, at: str, texts: list[str]) -> list[str]:
         for number, (kind, body) in enumerate(program):
             place = f"{at}.{number}"
-            await pause(self.random)
+            await pause(Random(place))
             if kind == "take":
                 taken = [each.arguments["text"] for each in await ctx.take_pending(place)]
                 assert self.takes.setdefault(place, taken) == taken, "a retry took other messages"
@@ -108,7 +106,7 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
         store, world.seen = MessageStore(journal, calls, random, queue=queue), []
         invocation = Invocation("t", number, "handler", "ann", '{"text": ""}', "t", {}, restarts=interruptions)
         try:
-            _, changes, _ = await Runner(app, SETTINGS).run(invocation, store)
+            _, changes = await Runner(app, SETTINGS).run(invocation, store)
         except TaskCancelled:
             pass
         else:
@@ -133,5 +131,4 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
 def test_a_turn_commits_exactly_the_messages_that_it_saw(
     program: Program, endings: list[tuple[int, str]], seed: int
 ) -> None:
-    with mock.patch.object(order, "GRACE_S", 0.001):  # A revised take leaves recorded calls that nobody makes.
-        asyncio.run(check(program, endings, Random(seed)))
+    asyncio.run(check(program, endings, Random(seed)))

@@ -102,7 +102,7 @@ class World:
         failed: list[str] = []
         for number, (kind, body) in enumerate(program):
             place = f"{at}.{number}({value})"
-            await pause(self.random)
+            await pause(Random(place))  # Who gets a semaphore first must not be left to chance.
             if kind == "emit":
                 await ctx.emit(place)
                 output.append(place)

@@ -16,6 +16,8 @@ from coordinator.features.tasks.waits import check_duration
 from worker_agent.sdk.blocking import run_for
 from worker_agent.sdk.errors import OutcomeUnknown, PermanentError, StepTimeout
 from worker_agent.sdk.invoke import current_caller
+from worker_agent.sdk.llm.errors import ModelRefusal
+from worker_agent.sdk.outages import classify
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.failures import is_replayed, restore_failure, store_failure
 
@@ -95,7 +97,7 @@ async def run_step(replay: Replay, step: Step, function: Callable[[], Awaitable[
             replay.check()
             is_timeout = isinstance(error, StepTimeout)
             is_final = isinstance(error, PermanentError | InvalidRequest | Forbidden) and not is_timeout
-            if tries > step.retries or is_final or is_replayed(error):
+            if tries > step.retries or is_final or is_replayed(error) or isinstance(classify(error), ModelRefusal):
                 if is_timeout or step.at_most_once:
                     replay.remember(started if step.at_most_once else timed_out, store_failure(error))
                     await replay.writer.flush()

@@ -28,7 +28,6 @@ from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.errors import NonDeterministic, Released, Suspended, Throttled
 from worker_agent.sdk.in_memory.cluster import FOREVER_S, MemoryCluster
 from worker_agent.sdk.replay.branches import started_tasks
-from worker_agent.sdk.replay.failures import restore_failure
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import (
     Append,
@@ -117,7 +116,7 @@ class MemoryAttempt:
         """What it has read of the task's journal, and what it has added."""
         self.children: set[str] = set()
         self.unrecorded_steps = 0
-        """How many steps started but left nothing to replay."""
+        """How many steps started but left no result to replay."""
         self.has_polled = False
         """Whether it has read a key again without a commit point, which a rehearsal cannot repeat."""
         self._held, self._started_s = held, time.monotonic()
@@ -223,7 +222,7 @@ class MemoryAttempt:
         elif entry.kind == "retraction":
             for index in json.loads(entry.value):
                 del output[task_id, index]
-        elif entry.kind == "step" or (entry.kind == "failure" and restore_failure(entry.value) is not None):
+        elif entry.kind == "step":
             self.unrecorded_steps -= 1
 
     async def _wait(self, request: Wait) -> Wakeup:
@@ -353,7 +352,7 @@ class _Rehearsal:
         except Exception as error:
             problem, cause = f"raised {describe_error(error)}", error
         if self.has_new_step:
-            if original.unrecorded_steps:  # A replay must run an interrupted step again, so this proves nothing.
+            if original.unrecorded_steps:  # A replay may run a failed step again, so this proves nothing.
                 return
             problem = "called a new step, or a step with other arguments"
         if problem:

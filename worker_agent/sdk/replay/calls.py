@@ -471,7 +471,8 @@ class Replay:
 
     async def _run(self, call: Record, step: Scope, function: Callable[[], Awaitable[Any]], has_files: bool) -> Any:
         self._output.restart_step(step.path)
-        await self._send_output()
+        if self._output.unsent and not self.order.is_replaying:
+            await self.writer.flush_output()
         call.started_ms = _now_ms()
         try:
             with self._enter(step):
@@ -580,7 +581,7 @@ class Replay:
         return json.loads(await self.loaded(record)) if record else None
 
     def remember(self, name: str, value: Any, role: Role = "bookkeeping") -> Record:
-        """Record a JSON value with the next write. If its name begins with a step's path, that step's result replaces it."""
+        """Record a JSON value with the next write. One whose name begins with a step's path ends with that step."""
         record = Record("value", name, "", role, self.order.returned, value=json.dumps(value))
         self.journal.values[name] = record
         return self.journal.add(record)
@@ -631,11 +632,9 @@ class Replay:
         self._lazy_chars += len(value) + LAZY_ENTRY_CHARS
         if not (is_lazy := self._lazy_chars <= LAZY_CHARS_MAX):
             self._lazy_chars = 0
-        await self._send_output(is_lazy)
-
-    async def _send_output(self, is_lazy: bool = False) -> None:
-        if self._output.unsent and not self.order.is_replaying:
+        if not self.order.is_replaying:
             await self.writer.flush_output(is_lazy=is_lazy)
+        await asyncio.sleep(0)  # It is sent now, even if the handler goes on to compute. A replay yields alike.
 
     def retract_step(self) -> None:
         """Retract what the running step has emitted so far."""
@@ -736,7 +735,7 @@ class Replay:
         await self._verify()
         await self.waits.finish()
         self._output.retract_unclaimed()
-        self.journal.unsent = [each for each in self.journal.unsent if each.kind not in ("read", "value")]
+        self.journal.unsent = [each for each in self.journal.unsent if each.role != "read" and each.kind != "value"]
         await self.writer.flush()
 
     def close(self) -> None:

@@ -61,9 +61,9 @@ class Writer:
         entries, self._output.unsent = self._output.unsent, []
         if is_lazy and len(entries) == 1:
             self._call([Append(entries, is_lazy=True)])
-            await asyncio.sleep(0)  # It is sent now, even if the handler goes on to compute.
         elif entries:
-            await asyncio.shield(self._call(list(_split([(each, None) for each in entries], is_lazy=False))))
+            sent = self._call(list(_split([(each, None) for each in entries], is_lazy=False)))
+            await asyncio.shield(sent)
 
     async def store_large(self) -> bool:
         """Upload an unsent read or value that is too large for the journal. Return whether there was one."""

@@ -51,9 +51,10 @@ class Plan:
     files: dict[int, Attachment]
 
 
-def serve(handler: Callable[..., Any], **options: Any) -> AppTester:
+def serve(handler: Callable[..., Any], begin: Callable[..., Any] = lambda: None, **options: Any) -> AppTester:
     app = App()
     app.task(handler, name="task")
+    app.task(begin, name="begin")
     app.task(lambda n="": secrets.token_hex(), name="draw")
     app.task(lambda: 1 / 0, name="broken")
     return AppTester(app, **options)
