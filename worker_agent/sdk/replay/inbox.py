@@ -105,7 +105,7 @@ class Inbox:
             recorded = (key for each in texts for key in json.loads(each)["messages"])
             known_ids = [*self._known_ids, *(key for key in recorded if key not in recorded_ids)]
             # Older ids have been committed, so they have left the line.
-            found = await self._runtime.call(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
+            found = await replay.request(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
             return {"messages": dict(found), "restarts": restarts}
 
         async def fetch() -> dict[str, Any]:

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.behaviour
 
 APP = """
 import asyncio, os
-from worker_agent import App, Context, Outage
+from worker_agent import App, Context, Outage, Step
 
 app = App()
 
@@ -63,6 +63,21 @@ async def think(ctx: Context, until: str) -> list[int]:
         return os.getpid()
 
     return [await ctx.step("reply", reply), await ctx.step("next", os.getpid)]
+
+@app.task(timeout_s=0.5, attempts_max=2)
+async def steady(ctx: Context) -> int:
+    for number in range(4):
+        await ctx.step("work", asyncio.sleep, 0.2, number)
+        if ctx.attempt == number + 1 < 4:
+            raise ConnectionError
+    await ctx.step(Step("long", timeout_s=60), asyncio.sleep, 0.8)
+    for number in range(4):
+        await ctx.step("more work", asyncio.sleep, 0.2, number)
+    return ctx.attempt
+
+@app.task(timeout_s=0.2, attempts_max=3)
+async def hang(ctx: Context) -> None:
+    await ctx.step("tool", asyncio.sleep, 60)
 
 @app.task
 async def hash_of(text: str) -> int:
@@ -147,6 +162,19 @@ def test_a_slow_replay_gets_more_patience_after_a_pause(cluster: LocalCluster) -
     """It then finishes by itself."""
     attempts = cluster.client().tasks.submit("dawdle").wait(WAIT_S).attempts
     assert [each.outcome for each in attempts] == ["outage", "paused", "succeeded"]
+
+
+@pytest.mark.full
+def test_the_limits_of_a_task_count_from_its_last_step(cluster: LocalCluster) -> None:
+    """A step with its own timeout may take longer than the task's."""
+    assert cluster.client().tasks.submit("steady").result(WAIT_S) == 4
+
+
+def test_a_tool_that_outlasts_the_timeout_is_started_once(cluster: LocalCluster) -> None:
+    """The error names the step."""
+    task = cluster.client().tasks.submit("hang").wait(WAIT_S)
+    assert (task.state, len(task.attempts)) == ("failed", 1)
+    assert "in step 'tool', which is not started again" in task.error
 
 
 def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: LocalCluster, tmp_path: Path) -> None:
