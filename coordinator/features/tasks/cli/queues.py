@@ -66,7 +66,7 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
 @pool_option
 @queue_option
 @pass_session
-def replay(session: Session, ids: tuple[str, ...], all: bool, pool: str, queue: str | None, **kinds: bool) -> int:
+def replay(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, queue: str | None, **kinds: bool) -> int:
     """Queue dead letters, expired or paused tasks again.
 
     A replayed task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.

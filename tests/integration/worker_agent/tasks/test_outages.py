@@ -95,7 +95,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def start_clusterctl(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:
-    command = [program("clusterctl"), "--config", cluster.config_path, *arguments]
+    command = [str(program("clusterctl")), "--config", str(cluster.config_path), *arguments]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 

@@ -168,7 +168,7 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | No
     woken: list[Follower] = []
     for task in tasks:
         Follower(*fleet.worker.owner.find(task), after, woken.append).pull(TaskUpdate())
-    told = []
+    told: list[str] = []
     for _ in range(3):
         until_assigned(fleet)
         fleet.finish("OUTAGE", error=ERROR)
