@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+import json
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Literal, NoReturn
+from typing import Any, Literal, NoReturn, TypeVar
 
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.logs import PAGE_ENTRIES_MAX, LogPage, holds_value
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
-from worker_agent.sdk.context import Context
+from coordinator.features.blobs.transfer import load_value
+from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.payloads import ResultType, encode
 from worker_agent.sdk.replay.calls import acts_for_handler
 from worker_agent.sdk.replay.identity import Identity, digest
 from worker_agent.sdk.replay.journal import Role
+from worker_agent.sdk.runtime import Append, Changes, ReadKeys, ReadLog, ReadState
 from worker_agent.sdk.steps import Step, run_step
+from worker_agent.sdk.values import TaskBlobs, store_changes
 
+T = TypeVar("T")
 Appends = Mapping[str, Sequence[Any]]
 """Entries for logs of the user's state, by key. Each has up to 1 MiB as JSON, and all together 6 MiB."""
 _ROLES: dict[str, Role] = {"tool": "effect", "model": "model", "bookkeeping": "bookkeeping"}
@@ -41,9 +48,14 @@ class Adapter:
         return self._replay.step_name
 
     @property
-    def is_behind(self) -> bool:
-        """Whether the handler is repeating code that precedes its last commit point."""
-        return self._replay.is_behind
+    def is_replaying(self) -> bool:
+        """Whether the journal has calls that the handler must still repeat."""
+        return self._replay.order.is_replaying
+
+    @property
+    def is_serial(self) -> bool:
+        """Whether the task is declared serial."""
+        return self.ctx._inbox.is_serial
 
     async def step(
         self,
@@ -74,7 +86,9 @@ class Adapter:
         async with ctx._inbox.uninterrupted() if is_tool else nullcontext(), ctx._inbox.step(is_tool or bool(appends)):
             return await self._replay.step(identity, body, ResultType(), may_change_files=True, appends=logs)
 
-    async def note(self, topic: str, number: int, name: str, text: str, appends: Appends | None = None) -> None:
+    async def note(
+        self, topic: str, number: int, name: str, text: str, appends: Appends | None = None, *, is_progress: bool = True
+    ) -> None:
         """Record the progress of a running step, such as a checkpoint. A replay need not repeat this call.
 
         Args:
@@ -83,8 +97,9 @@ class Adapter:
             name: Shown in the task's history.
             text: JSON of any size.
             appends: Log entries to store in the same write; see `step`.
+            is_progress: Whether `timeout_s` and `attempts_max` count from here. Not if every attempt makes it again.
         """
-        await self._replay.note(topic, number, name, text, _encode(appends or {}))
+        await self._replay.note(topic, number, name, text, _encode(appends or {}), is_progress)
 
     async def notes(self, topic: str) -> list[str]:
         """Return the notes of earlier attempts.
@@ -100,13 +115,60 @@ class Adapter:
         The framework's checkpoints cover the calls in these parts, so a replay need not repeat them.
 
         Args:
-            name_part: Returns the name of the part that the current code belongs to, or "".
+            name_part: Returns the name of the part that the current code belongs to, or "". Parts with the same name
+                have the same idempotency keys, even in different steps.
             kept_output: The output of the parts that earlier attempts have finished.
 
         Returns:
             A function that ends the parts whose names have a prefix, and returns their output for a note.
         """
         return self._replay.divide(name_part, kept_output)
+
+    @contextmanager
+    def covered(self) -> Iterator[None]:
+        """Let a replay leave out the steps that begin meanwhile, because they react to an unfinished step's output."""
+        self._replay.covers += 1
+        try:
+            yield
+        finally:
+            self._replay.covers -= 1
+
+    async def changed_files(self) -> list[Any]:
+        """Return, as JSON for a note, what has changed in the open workspace since the last call or step."""
+        async with self._replay.files.step(changes := list[Any]()):
+            pass
+        return [list(each) for each in changes]
+
+    async def restore_files(self, changes: list[Any]) -> None:
+        """Repeat changes in the open workspace.
+
+        Args:
+            changes: The items that `changed_files` has returned.
+        """
+        for each in changes:
+            await self._replay.files.replay(self.step_name, [each])
+
+    async def read(self, name: str, fetch: Callable[[], Awaitable[Any]]) -> Any:
+        """Return JSON, and record it with the next write. Unlike a step, a deployment may add or remove it.
+
+        Args:
+            name: Says what is read.
+            fetch: Gets the value, without any effect.
+        """
+
+        async def text() -> str:
+            return json.dumps(await fetch())
+
+        return json.loads(self.admit(await self._replay.read(name, text, "adapter") or ""))
+
+    async def refuse_interruptions(self) -> None:
+        """Make a message with `on_busy="interrupt"` wait until the turn ends or waits."""
+        await self.ctx._inbox.begin_graph()
+
+    @property
+    def live(self) -> LiveState:
+        """The user's state, past the journal and the task's commit."""
+        return LiveState(self.ctx)
 
     def working(self, name: str, *, role: Literal["tool", "model"]) -> AbstractAsyncContextManager[None]:
         """Count a block that ends with a note as a step in flight.
@@ -148,6 +210,58 @@ class Adapter:
             error: The error. `NonDeterministic` pauses the task.
         """
         self._replay.fail(error)
+
+
+class LiveState:
+    """The user's committed state. Nothing is recorded and changes are stored at once, so use it in steps and reads."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx, self._request, self._admit = ctx, ctx._replay.request, ctx._replay.admit
+
+    async def get(self, key: str) -> Any:
+        """Return a value, or None."""
+        text = await self._request(ReadState(key, is_fresh=True))
+        return text and json.loads(self._admit(await load_value(TaskBlobs(self._ctx._runtime), text)))
+
+    async def keys(self, prefix: str) -> Any:
+        """Return the keys with a prefix, in order."""
+        return json.loads(await self._request(ReadKeys(prefix, is_fresh=True)) or "[]")
+
+    async def page(self, key: str, start: int) -> tuple[LogPage[Any], int]:
+        """Return some entries of a log, and where it ends."""
+        if not (text := await self._request(ReadLog(key, start, None, PAGE_ENTRIES_MAX, is_fresh=True))):
+            raise holds_value(key)
+        _, end, start, entries = json.loads(text)
+        return LogPage([*map(json.loads, entries)], start), end
+
+    async def put(self, key: str, value: Any) -> None:
+        """Set a value. None deletes it."""
+        text = encode(value, f"the value of state key {key!r}", self._ctx._resources.settings.value_bytes_max)
+        await store_changes(self._ctx._runtime, changes := Changes({key: None if value is None else text}))
+        await self._request(Append([], values=changes.writes))
+
+    async def append(self, key: str, entry: Any) -> None:
+        """Add an entry to a log."""
+        await self._request(Append([], logs=_encode({key: [entry]})))
+
+
+def handler_loop() -> asyncio.AbstractEventLoop:
+    """Return the running task's event loop, in any thread."""
+    return current_context()._loop
+
+
+def block_on(call: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the running task's event loop, from another thread."""
+    try:
+        if asyncio._get_running_loop() is handler_loop():
+            raise InvalidRequest(
+                "async code called a blocking method of an agent or its storage; "
+                "await the async form, such as ainvoke or aget, or declare the caller with a plain def"
+            )
+    except InvalidRequest:
+        call.close()
+        raise
+    return current_context().blocking._wait(call)
 
 
 def _encode(appends: Appends) -> dict[str, list[str]]:

@@ -50,6 +50,7 @@ from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.identity import Identity, digest, identify
 from worker_agent.sdk.replay.inbox import Inbox, PendingMessage
+from worker_agent.sdk.replay.journal import PART
 from worker_agent.sdk.resources import Resources
 from worker_agent.sdk.runtime import (
     CacheInvalidate,
@@ -125,7 +126,7 @@ class _TaskInfo:
                 "ctx.idempotency_key belongs to a step, so read it inside one, as in ctx.step('charge', lambda: "
                 "charge(order, ctx.idempotency_key)); for one key for the whole task, use ctx.task_id"
             )
-        return digest([self._invocation.idempotency_key, path])
+        return digest([self._invocation.idempotency_key, path.rpartition(PART)[2]])
 
 
 class Context(_TaskInfo):

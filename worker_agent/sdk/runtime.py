@@ -122,6 +122,8 @@ class ReadState(Request[str | None]):
     """Return the committed value of one of the user's keys, which may be a reference (values.py)."""
 
     key: str
+    is_fresh: bool = False
+    """Read it anew, and do not let later reads or the commit depend on the answer."""
 
 
 @dataclass(frozen=True)
@@ -136,6 +138,7 @@ class ReadLog(Request[str | None]):
     start: int
     last: int | None
     limit: int
+    is_fresh: bool = False
 
 
 @dataclass(frozen=True)
@@ -143,6 +146,7 @@ class ReadKeys(Request[str | None]):
     """Return the user's committed keys with a prefix, as a JSON array."""
 
     prefix: str
+    is_fresh: bool = False
 
 
 @dataclass(frozen=True)
@@ -203,6 +207,8 @@ class Append(Request[int | None]):
     """Whether an entry is a finished step, from which `timeout_s` and `attempts_max` count again."""
     logs: dict[str, list[str]] = field(default_factory=dict)
     """What to append to the user's logs in the same write."""
+    values: dict[str, str | None] = field(default_factory=dict)
+    """What to put or delete in it, as in `Changes.writes`."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """Run a handler against the journal of a real task, without effects.
 
-The cluster is only read: the task's record, its journal, and the blobs that they refer to. `_Recording` answers the
+The cluster is only read: the task's record, its journal, their blobs, and a graph's thread. `_Recording` answers the
 requests that it knows, and every other one stops the replay. Stopping ends the process at once, because a handler
 could catch an exception and go on in a way that the real task never did.
 
@@ -36,14 +36,13 @@ from coordinator.features.tasks.children import Child
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
-from coordinator.features.tasks.router import TaskRouter
 from worker_agent.sdk import runtime as requests
 from worker_agent.sdk.app import App
 from worker_agent.sdk.foreground.effects import EffectGuard
 from worker_agent.sdk.in_memory.blobs import MemoryBlobs
 from worker_agent.sdk.loader import app_frames
 from worker_agent.sdk.replay.calls import Replay
-from worker_agent.sdk.replay.inbox import GRAPH_RUN_PREFIX, STEP_NAME
+from worker_agent.sdk.replay.inbox import STEP_NAME
 from worker_agent.sdk.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.sdk.replay.journal import Record
 from worker_agent.sdk.resources import SdkSettings
@@ -52,6 +51,8 @@ from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request
 from worker_agent.sdk.values import TaskBlobs
 
 VALUE_CHARS_MAX = 100
+GRAPH_RUN_PREFIX = "langgraph run "
+"""Begins the name of the step in which a graph runs."""
 
 
 class _Reader(threading.Thread):
@@ -83,7 +84,7 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         if not task.attempts:
             raise InvalidRequest(f"task {task.id} has never run; see `clusterctl tasks show {task.id}`")
         attempt = max(task.attempts, key=lambda each: (each.outcome in FAILED_OUTCOMES, each.number))
-        await reader.call((recording := _Recording(reader, cluster.task_router, task, attempt)).load())
+        await reader.call((recording := _Recording(reader, cluster, task, attempt)).load())
         printer.note(f"replaying attempt {attempt.number} of {task.name}, which ran version {attempt.app_version}")
         if attempt.error:
             printer.note(f"it ended with {attempt.error}")
@@ -144,9 +145,13 @@ class _ShownReplay(Replay):
 class _Recording:
     """The `Runtime` of a replay."""
 
-    def __init__(self, reader: _Reader, router: TaskRouter, task: task_pb2.Task, attempt: task_pb2.TaskAttempt) -> None:
+    def __init__(
+        self, reader: _Reader, cluster: AsyncClusterClient, task: task_pb2.Task, attempt: task_pb2.TaskAttempt
+    ) -> None:
         self._reader = reader
-        self._router = router
+        self._router = cluster.task_router
+        self._state = cluster.state
+        self._logs: dict[str, tuple[int, list[str]]] = {}
         self._task = task
         self._attempt = attempt
         self._entries: list[JournalEntry] = []
@@ -178,6 +183,15 @@ class _Recording:
         match request:
             case requests.Submit(child) if not has_failed and child.idempotency_key in self._child_ids:
                 return self._child_ids[child.idempotency_key]
+            case requests.ReadLog(key, start, is_fresh=True):
+                first, entries = self._logs.get(key) or self._logs.setdefault(
+                    key, await self._reader.call(self._log(key))
+                )
+                return json.dumps([first, first + len(entries), max(first, start), entries[max(0, start - first) :]])
+            case requests.Append(logs=logs):
+                for key in logs.keys() & self._logs:
+                    self._logs[key][1].extend(logs[key])
+                return None
             case _ if isinstance(request, RECORDED):
                 if answers := self._inputs.get(asked := question(request)):
                     return answers.popleft()
@@ -185,7 +199,7 @@ class _Recording:
                 stop_replay(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
             case requests.ReadJournal():
                 return list(self._entries), ""
-            case requests.Append() | requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
+            case requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
                 return None
             case requests.Now() | requests.StartStep():
                 return self._attempt.started_unix_ms
@@ -214,6 +228,12 @@ class _Recording:
             case requests.CacheVersion() | requests.CacheInvalidate():
                 stop_replay("ctx.cache is never recorded")
         stop_replay(f"{type(request).__name__} was not recorded")
+
+    async def _log(self, key: str) -> tuple[int, list[str]]:
+        """Return the first position and the entries of a log, up to where the attempt left it if that is known."""
+        pages = [page async for page in self._state.pages(self._task.user, key)]
+        first, entries = pages[0].start if pages else 0, [each.decode() for page in pages for each in page.values]
+        return first, entries[: max(0, ends[0] - first)] if (ends := self._inputs.get(("end", key))) else entries
 
     async def _read_part(self, user: str | None, blob_id: str, index: int) -> bytes:
         with suppress(KeyError):

@@ -12,6 +12,7 @@ import secrets
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol, assert_never, cast
@@ -208,10 +209,13 @@ class MemoryAttempt:
         return write
 
     async def _commit_write(self, changes: Changes, entries: list[JournalEntry]) -> AttemptWrite:
-        await self.cluster.state.store(self.invocation.user, [*changes.writes, *changes.logs])
-        for stored in changes.writes.values():
-            self.cluster.state.add_blob(self.invocation.user, stored)
+        await self._prepare(changes.writes, changes.logs)
         return self.link.commit_write(changes, entries)
+
+    async def _prepare(self, values: dict[str, str | None], logs: Iterable[str]) -> None:
+        await self.cluster.state.store(self.invocation.user, [*values, *logs])
+        for stored in values.values():
+            self.cluster.state.add_blob(self.invocation.user, stored)
 
     def _note(self, entry: JournalEntry) -> None:
         self.journal.append(entry)
@@ -255,7 +259,7 @@ class MemoryAttempt:
         match request:
             case ReadState(key):
                 await cluster.state.store(user, [key])
-                return request.respond(await link.read_state(key))
+                return request.respond(await link.read_state(key, request.is_fresh))
             case ReadLog() | ReadKeys():
                 await cluster.state.store(user, [request.key] if isinstance(request, ReadLog) else None)
                 return await link.serve(request)
@@ -270,8 +274,7 @@ class MemoryAttempt:
                 self.journal += page[0]
                 return request.respond(page)
             case Append(entries):
-                if request.logs:
-                    await cluster.state.store(user, list(request.logs))
+                await self._prepare(request.values, request.logs)
                 stored = link.append(request)
                 for entry in entries:
                     self._note(entry)

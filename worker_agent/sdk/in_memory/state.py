@@ -40,12 +40,12 @@ class StateView:
         self._settings = settings
         self._stored: defaultdict[str, dict[str, object]] = defaultdict(dict)
 
-    def _encode(self, user: str, key: str) -> str | bytes | list[bytes] | None:
+    def _encode(self, user: str, key: str) -> str | bytes | list[str] | None:
         if key.startswith(NAME_PREFIX):
             return self._blobs.named[user].get(key.removeprefix(NAME_PREFIX))
         if key not in (values := self.values[user]):
             return None
-        return [_text(each).encode() for each in values[key]] if isinstance(values[key], Log) else _text(values[key])
+        return [_text(values[key])] if isinstance(values[key], Log) else _text(values[key])
 
     async def store(self, user: str, keys: Iterable[str] | None = None) -> None:
         """Store what the test has changed in some keys, or in all."""
@@ -56,7 +56,7 @@ class StateView:
             if value is None:
                 mutation.delete = True
             elif isinstance(value, list):
-                mutation.log.CopyFrom(LogChange(values=value))
+                mutation.log.CopyFrom(LogChange(values=[_text(each).encode() for each in self.values[user][key]]))
             else:
                 upload = transfer.upload if isinstance(value, bytes) else transfer.store_value
                 mutation.put = (text := str(await upload(self._blobs, cast(Any, value)))).encode()
@@ -88,7 +88,7 @@ class StateView:
                 log = self.values[user][key] = Log()
                 wanted = LogRange(limit=PAGE_ENTRIES_MAX)
                 while (page := logs.read_page(self._reader, user, key, wanted)) and page.values:
-                    log += map(json.loads, page.values)
+                    log += json.loads(b"[%b]" % b",".join(page.values))
                     wanted.start = page.start + len(page.values)
             else:
                 self.values[user][key] = json.loads(self._blobs.load(item.value.decode()))

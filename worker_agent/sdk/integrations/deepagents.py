@@ -10,6 +10,7 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.extras import requires_extra
 from worker_agent.sandbox.bubblewrap import WORKSPACE
+from worker_agent.sdk.adapter import block_on, handler_loop
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.workspace.api import READ_BYTES_MAX, RunResult
 
@@ -17,8 +18,6 @@ with requires_extra("deepagents", "the Deep Agents integration"):
     from deepagents.backends import CompositeBackend
     from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
     from deepagents.backends.sandbox import BaseSandbox
-
-from worker_agent.sdk.integrations.langgraph.storage import block_on
 
 __all__ = ["workspace_backend"]
 
@@ -100,4 +99,4 @@ class _Sandbox(BaseSandbox):  # type: ignore[misc]
                     return RunResult(127, "", str(error))
 
         # A plain handler may run the agent on an event loop of its own.
-        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), ctx._loop))
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(run(), handler_loop()))

@@ -40,7 +40,7 @@ from worker_agent.sdk.replay.committed import Committed, outline
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.files import StepFiles
 from worker_agent.sdk.replay.identity import Identity, current_paths, digest, without_paths
-from worker_agent.sdk.replay.journal import NOTES, Journal, Record, Role
+from worker_agent.sdk.replay.journal import NOTES, PART, Journal, Record, Role
 from worker_agent.sdk.replay.kept import KeptValues
 from worker_agent.sdk.replay.order import Order, settle
 from worker_agent.sdk.replay.output import Output, Position, to_ranges
@@ -107,6 +107,8 @@ class Replay:
         self._output = Output()
         self.writer = Writer(runtime, self.journal, self._output, self.abort)
         self.commits_passed = 0
+        self.covers = 0
+        """See `Adapter.covered`."""
         self._runtime = runtime
         _work.set(None)  # In AppTester, a child's task starts with its parent's variables.
         self._is_shared = invocation.is_shared
@@ -148,7 +150,7 @@ class Replay:
         if not scope.name_part or not (name := scope.name_part()):
             return scope
         if name not in scope.parts:
-            path = f"{scope.path}/{digest(name)}"
+            path = f"{scope.path}{PART}{digest(name)}"
             scope.parts[name] = Scope(scope.owner, scope, scope.name, path, path, is_covered=True)
             self._output.restart_step(path)
         return scope.parts[name]
@@ -184,6 +186,8 @@ class Replay:
 
         def take_output(prefix: str) -> list[int]:
             finished = [scope.parts.pop(name) for name in list(scope.parts) if name.startswith(prefix)]
+            for part in finished:
+                self.journal.discard_inside(part.path)
             return [index for part in finished for index in part.output]
 
         return take_output
@@ -288,7 +292,9 @@ class Replay:
 
     def _begin(self, kind: EntryKind, scope: Scope, path: str, name: str, role: Role) -> Record:
         self.check()
-        record = Record(kind, path, name, role, self.order.returned, is_ordered=not scope.is_covered)
+        # A wait stays in order, because its commit point follows it.
+        is_covered = scope.is_covered or (self.covers and kind in ("step", "read"))
+        record = Record(kind, path, name, role, self.order.returned, is_ordered=not is_covered)
         record.started_ms = _now_ms()
         return record
 
@@ -425,7 +431,7 @@ class Replay:
             if self.order.is_replaying and path not in self.journal.unfinished and not self._may_overtake(call):
                 is_changed = any(each.name == call.name for each in self.unclaimed_steps())
                 await self.order.catch_up(f"calls step {call.name!r}{' with other inputs or code' * is_changed}")
-            step = Scope(caller, scope, call.name, path, path, scope.is_covered)
+            step = Scope(caller, scope, call.name, path, path, not call.is_ordered)
             async with self.working(call.name, identity.role):
                 value = await self._run(call, step, function, may_change_files)
                 text, value = result_type.store(value, f"the result of step {call.name!r}", VALUE_BYTES_MAX)
@@ -608,10 +614,10 @@ class Replay:
         if not self.is_closed and not self.order.is_replaying and any(e.kind == "value" for e in self.journal.unsent):
             asyncio.ensure_future(self.writer.flush()).add_done_callback(lambda e: e.cancelled() or e.exception())
 
-    async def note(self, topic: str, number: int, name: str, text: str, logs: Logs) -> None:
+    async def note(self, topic: str, number: int, name: str, text: str, logs: Logs, is_progress: bool) -> None:
         """See `Adapter.note`."""
         record = Record("step", f"{NOTES}{topic}/{number}", name, "bookkeeping", value=await self._stored(text))
-        record.logs, record.started_ms = logs, _now_ms()
+        record.logs, record.is_progress, record.started_ms = logs, is_progress, _now_ms()
         await self._end(record, self.writer.flush)
 
     async def notes(self, topic: str) -> list[str]:

@@ -29,10 +29,6 @@ from worker_agent.sdk.runtime import Invocation, Runtime, StopForMessage, TakePe
 from worker_agent.sdk.values import TaskBlobs
 
 STEP_NAME = "ctx.take_pending"
-GRAPH_RUN_PREFIX = "langgraph run "
-"""Begins the name of the step in which a graph runs."""
-GRAPH_STEP_NAME = "langgraph input"
-"""A turn that has this step is never interrupted. It could not continue on a thread that another turn has changed."""
 POLL_S = 0.02
 
 Function = Callable[[], Any]
@@ -61,7 +57,7 @@ class Inbox:
         decode: Callable[[str, str], Awaitable[dict[str, Any]]],
     ) -> None:
         self._invocation = invocation
-        self._is_serial = is_serial
+        self.is_serial = is_serial
         self._runtime = runtime
         self._replay = replay
         self._decode = decode
@@ -82,7 +78,7 @@ class Inbox:
 
     async def take(self, name: str) -> list[PendingMessage]:
         """See `Context.take_pending`."""
-        if not self._is_serial:
+        if not self.is_serial:
             raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
         self._replay.refuse_in_step("calls ctx.take_pending", "call it outside")
         self._holds.add(hold := object())
@@ -177,7 +173,7 @@ class Inbox:
             self._holds.discard(hold)
 
     async def begin_graph(self) -> None:
-        """Let the turn run to its end from here. See GRAPH_STEP_NAME."""
+        """See `Adapter.refuse_interruptions`."""
         await self._stop_if_due()
         self._has_graph = True
 

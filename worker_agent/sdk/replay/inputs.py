@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from typing import Any
 
 from worker_agent.sdk.runtime import (
+    Append,
     CheckSubmission,
     Commit,
     ListBlobs,
@@ -41,10 +42,17 @@ class InputRecorder:
     def __init__(self) -> None:
         self._answers: list[tuple[tuple[Any, ...], object]] = []
         self._chars = 0
+        self._log_ends: dict[str, int] = {}
+        """For the logs that an adapter reads past the journal. A replay fetches them up to there."""
 
     def observe(self, request: object, answer: object) -> None:
         """Take any request that has been served."""
-        if isinstance(request, RECORDED):
+        if isinstance(request, ReadLog) and request.is_fresh and answer:
+            self._log_ends[request.key] = int(str(answer).split(",", 2)[1])
+        elif isinstance(request, Append):
+            for key in request.logs.keys() & self._log_ends:
+                self._log_ends[key] += len(request.logs[key])
+        elif isinstance(request, RECORDED):
             self._chars += _OVERHEAD_CHARS + len(str(answer))
             if self._chars <= INPUT_BYTES_MAX:
                 self._answers.append((question(request), answer))
@@ -53,7 +61,8 @@ class InputRecorder:
 
     def encode(self) -> str:
         """Return one line of JSON per answer, within `INPUT_BYTES_MAX`."""
-        text = "".join(f"{json.dumps(each)}\n" for each in self._answers)
+        ends = [(("end", key), end) for key, end in self._log_ends.items()]
+        text = "".join(f"{json.dumps(each)}\n" for each in (*ends, *self._answers))
         return text[: text.rfind("\n", 0, INPUT_BYTES_MAX) + 1]
 
 

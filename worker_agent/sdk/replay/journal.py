@@ -21,6 +21,8 @@ Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping"]
 
 NOTES = "/notes/"
 """Begins the path of a note, with which an adapter records the progress of a running step."""
+PART = "/+"
+"""Precedes the name of a part in a path. See `Adapter.divide`."""
 _UNCHANGED = "0"
 """In place of the answer to a read, if the last read with that name had the same."""
 _encode = json.JSONEncoder(separators=(",", ":")).encode
@@ -46,6 +48,8 @@ class Record:
     finished_ms: int = 0
     logs: dict[str, list[str]] = field(default_factory=dict)
     """What to append to the user's logs in the same write."""
+    is_progress: bool = False
+    """Whether it is a note that counts as a finished step."""
 
     @property
     def is_cancellation(self) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from coordinator.features.blobs.transfer import store_value
-from worker_agent.sdk.replay.journal import NOTES, Journal, Record
+from worker_agent.sdk.replay.journal import Journal, Record
 from worker_agent.sdk.replay.output import Output
 from worker_agent.sdk.runtime import Append, Changes, Commit, JournalEntry, Request, Runtime
 from worker_agent.sdk.values import TaskBlobs
@@ -113,5 +113,5 @@ def _split(entries: list[tuple[JournalEntry, Record | None]], is_lazy: bool) -> 
         batch.append(entry)
         batch_bytes += size_bytes
         if record and record.kind == "step":
-            is_progress, logs = is_progress or record.is_success or record.path.startswith(NOTES), logs or record.logs
+            is_progress, logs = is_progress or record.is_success or record.is_progress, logs or record.logs
     yield Append(batch, is_lazy, is_progress, logs)

@@ -401,7 +401,7 @@ class Attempt:
         cache, link = self._services.cache, self.link
         match request:
             case ReadState(key):
-                return request.respond(await self._keep(await link.read_state(key)))
+                return request.respond(await self._keep(await link.read_state(key, request.is_fresh)))
             case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart() | ListBlobs():
                 response = await self._blobs.serve(request)
                 if isinstance(part := request.data if isinstance(request, WriteBlobPart) else response, str):

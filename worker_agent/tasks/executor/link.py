@@ -173,7 +173,10 @@ class OwnerLink:
         for key, texts in request.logs.items():
             write.appends.mutations.add(key=key).log.values.extend(text.encode() for text in texts)
             self._reads.pop(log_read(key), None)
-        write.is_lazy = request.is_lazy or (not write.steps and self._held.unacked_bytes < UNACKED_BYTES_MAX)
+        for key, value in request.values.items():
+            write.appends.mutations.append(_mutation(key, value))
+        is_output = not write.steps and not write.appends.mutations
+        write.is_lazy = request.is_lazy or (is_output and self._held.unacked_bytes < UNACKED_BYTES_MAX)
         is_awaited, number = not write.is_lazy, self.write(write)
         return self.until_stored(number) if is_awaited else None
 
@@ -184,7 +187,7 @@ class OwnerLink:
         if changes.writes or changes.logs:
             mutations = []
             for key, value in changes.writes.items():
-                mutation = Mutation(key=key, delete=True) if value is None else Mutation(key=key, put=value.encode())
+                mutation = _mutation(key, value)
                 if key in reads:
                     mutation.expected_version = reads[key].version
                 mutations.append(mutation)
@@ -205,9 +208,9 @@ class OwnerLink:
         """Serve a request that needs nothing but the owner."""
         match request:
             case ReadLog():
-                return request.respond(await read_log(self._send, request, self._reads))
+                return request.respond(await read_log(self._send, request, {} if request.is_fresh else self._reads))
             case ReadKeys(prefix):
-                return request.respond(await read_keys(self._send, prefix, self._reads))
+                return request.respond(await read_keys(self._send, prefix, {} if request.is_fresh else self._reads))
             case ReadJournal(cursor):
                 return request.respond(await self.read_journal(cursor))
             case ForgetReads():
@@ -262,13 +265,12 @@ class OwnerLink:
             return (await self.ask(AttemptRequest(read=request))).read
         return (await self.ask(AttemptRequest(scan=request))).scan
 
-    async def read_state(self, key: str) -> str | None:
+    async def read_state(self, key: str, is_fresh: bool = False) -> str | None:
         """Answer a `ReadState`."""
-        if key not in self._reads:
-            items = (await self._send(ReadRequest(keys=[key]))).items
+        if is_fresh or (item := self._reads.get(key)) is None:
+            item = next(iter((await self._send(ReadRequest(keys=[key]))).items), Item())
             # Concurrent reads must all return the version that the commit checks.
-            self._reads.setdefault(key, items[0] if items else Item())
-        item = self._reads[key]
+            item = item if is_fresh else self._reads.setdefault(key, item)
         return item.value.decode(errors="surrogateescape") if item.version else None
 
     async def schedule_rates(self) -> str:
@@ -337,6 +339,10 @@ class OwnerLink:
 
     def _note_late_child(self, expires_ms: float) -> None:
         self.has_late_child |= 0 < self.assignment.deadline_unix_ms <= expires_ms + DEADLINE_SLACK_MS
+
+
+def _mutation(key: str, value: str | None) -> Mutation:
+    return Mutation(key=key, delete=True) if value is None else Mutation(key=key, put=value.encode())
 
 
 def _resolve(future: asyncio.Future[Any], value: object) -> None:

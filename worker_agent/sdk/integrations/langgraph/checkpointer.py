@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
+from langgraph._internal._constants import ERROR_SOURCE_NODE
 from langgraph.checkpoint.base import (
     WRITES_IDX_MAP,
     BaseCheckpointSaver,
@@ -29,26 +32,29 @@ from langgraph.checkpoint.serde.types import (
 )
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.sdk.integrations.langgraph.pieces import Pieces, Ref
+from worker_agent.sdk.adapter import block_on
+from worker_agent.sdk.integrations.langgraph.pieces import Ref
 from worker_agent.sdk.integrations.langgraph.run import current_run, graph_owner
 from worker_agent.sdk.integrations.langgraph.serializer import StrictSerializer
-from worker_agent.sdk.integrations.langgraph.storage import Threads, block_on
+from worker_agent.sdk.integrations.langgraph.storage import LOGS, Stored, change, current_adapter, recall
 from worker_agent.sdk.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, Thread
 
 DEFAULT_THREAD_ID = "default"
+
+_walked: ContextVar[Thread | None] = ContextVar("walked thread", default=None)
 
 
 class Checkpointer(BaseCheckpointSaver[int]):
     """Keeps threads in the state of the running task's user. `durable` installs it, as `graph.checkpointer`.
 
-    A thread id has a meaning only within one user. Changes commit with the task's other changes.
+    A thread id has a meaning only within one user. Changes are stored at once.
     """
 
     serde: SerializerProtocol = StrictSerializer()
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that `config` names, or else the latest one."""
-        thread_id, namespace = _address(config)
+        thread_id, namespace = address_of(config)
         thread, wanted = await _read(thread_id), get_checkpoint_id(config)
         row = thread.checkpoints.get((namespace, wanted)) if wanted else thread.latest.get(namespace)
         return self._tuple(thread_id, thread, row) if row else None
@@ -63,7 +69,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
     ) -> AsyncIterator[CheckpointTuple]:
         """Yield the checkpoints of a thread, or of all the user's threads, newest first."""
         address, count = (config or {}).get("configurable", {}), 0
-        for thread_id in [_address(config)[0]] if config else await Threads().ids():
+        for thread_id in [address_of(config)[0]] if config else await _ids():
             thread = await _read(thread_id)
             rows = [*thread.checkpoints.values()]
             if before and (end := get_checkpoint_id(before)):
@@ -88,7 +94,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
         """Store a checkpoint. It shares the unchanged channels with its parent."""
-        thread_id, namespace = _address(config)
+        thread_id, namespace = address_of(config)
         thread, parent_id = await _read(thread_id), get_checkpoint_id(config)
         refs, transcripts = {}, []
         if parent := thread.checkpoints.get((namespace, parent_id or "")):
@@ -108,14 +114,14 @@ class Checkpointer(BaseCheckpointSaver[int]):
         refs[CHECKPOINT] = self._dump(thread, {**checkpoint, "channel_values": {}})
         refs[METADATA] = self._dump(thread, get_checkpoint_metadata(config, metadata))
         row = Row("checkpoint", namespace, checkpoint["id"], [parent_id], refs)
-        await _write(thread_id, [row, *transcripts], graph_owner(namespace))
-        return _config(thread_id, namespace, row.id)
+        await _write(thread_id, thread, [row, *transcripts], graph_owner(namespace))
+        return config_of(thread_id, namespace, row.id)
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
         """Store what one node has written since a checkpoint."""
-        thread_id, namespace = _address(config)
+        thread_id, namespace = address_of(config)
         thread, checkpoint_id = await _read(thread_id), config["configurable"]["checkpoint_id"]
         rows = [
             Row(
@@ -128,14 +134,16 @@ class Checkpointer(BaseCheckpointSaver[int]):
             for index, (channel, value) in enumerate(writes)
         ]
         channels = {channel for channel, _ in writes}
-        if INTERRUPT in channels and (run := current_run.get()):
+        # LangGraph would take a failed node that has written something for a finished one.
+        is_unfinished = INTERRUPT in channels or (ERROR in channels and ERROR_SOURCE_NODE not in channels)
+        if is_unfinished and (run := current_run.get()):
             run.hold(rows)
         elif rows:
-            await _write(thread_id, rows, "" if ERROR in channels or channels == {RESUME} else task_id)
+            await _write(thread_id, thread, rows, "" if ERROR in channels or channels == {RESUME} else task_id)
 
     async def aget_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
         """Return the messages of a `TranscriptChannel`."""
-        thread_id, namespace = _address(config)
+        thread_id, namespace = address_of(config)
         thread, transcript_id, head = await _read(thread_id), ref.transcript_id, ref.head
         entries: list[_TranscriptEntry] = []
         has_later_entries = False
@@ -146,15 +154,27 @@ class Checkpointer(BaseCheckpointSaver[int]):
             head, transcript_id = min(head, rows[0].info[0]), rows[0].info[1]
         return _Transcript(ref.transcript_id, entries, has_later_entries)
 
+    async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Any:
+        """Return the writes from which `DeltaChannel`s are rebuilt, with one read for all ancestors."""
+        token = _walked.set(await _read(address_of(config)[0]))
+        try:
+            return await super().aget_delta_channel_history(config=config, channels=channels)
+        finally:
+            _walked.reset(token)
+
     async def adelete_thread(self, thread_id: str) -> None:
         """Delete a thread. A missing one is not an error."""
-        await _outside_graph().replace(str(thread_id), [], Pieces())
+        await _reset("delete", str(thread_id), lambda stored: [] if stored.thread.rows else None)
 
     async def acopy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
         """Replace a thread with a copy of another one, if that exists."""
-        threads = _outside_graph()
-        if (source := await _read(str(source_thread_id))).rows:
-            await threads.replace(str(target_thread_id), source.rows, source.pieces)
+        source = await _read(str(source_thread_id))
+
+        def copy(stored: Stored) -> builtins.list[Row] | None:
+            stored.thread.pieces.known |= source.pieces.known
+            return [row for row in source.rows if row.kind != "run"] or None
+
+        await _reset("copy", str(target_thread_id), copy)
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints that have one of these run ids in their metadata, in all the user's threads."""
@@ -163,7 +183,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
             rows = thread.checkpoints.values()
             return [row for row in rows if self._load(thread, row.refs[METADATA]).get("run_id") not in run_ids]
 
-        for thread_id in await _outside_graph().ids():
+        for thread_id in await _ids():
             await _keep(thread_id, select)
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
@@ -193,10 +213,10 @@ class Checkpointer(BaseCheckpointSaver[int]):
         values = {name: self._load(thread, ref) for name, ref in row.refs.items()}
         checkpoint, metadata = values.pop(CHECKPOINT), values.pop(METADATA)
         return CheckpointTuple(
-            _config(thread_id, row.namespace, row.id),
+            config_of(thread_id, row.namespace, row.id),
             checkpoint | {"channel_values": values},
             metadata,
-            _config(thread_id, row.namespace, row.info[0]) if row.info[0] else None,
+            config_of(thread_id, row.namespace, row.info[0]) if row.info[0] else None,
             [(each.info[1], each.info[3], self._load(thread, each.refs[VALUE])) for each in thread.writes(row)],
         )
 
@@ -230,6 +250,10 @@ class Checkpointer(BaseCheckpointSaver[int]):
         """See `aget_transcript`."""
         return block_on(self.aget_transcript(config=config, ref=ref))
 
+    def get_delta_channel_history(self, **options: Any) -> Any:
+        """See `aget_delta_channel_history`."""
+        return block_on(self.aget_delta_channel_history(**options))
+
     def delete_thread(self, thread_id: str) -> None:
         """See `adelete_thread`."""
         block_on(self.adelete_thread(thread_id))
@@ -247,32 +271,35 @@ class Checkpointer(BaseCheckpointSaver[int]):
         block_on(self.aprune(thread_ids, strategy=strategy))
 
 
-def _address(config: RunnableConfig) -> tuple[str, str]:
+def address_of(config: RunnableConfig) -> tuple[str, str]:
+    """Return the thread and the namespace that a config names."""
     address = config.get("configurable", {})
     return str(address.get("thread_id", DEFAULT_THREAD_ID)), address.get("checkpoint_ns") or ""
 
 
-def _config(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:
+def config_of(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:
+    """Return the config that names a checkpoint."""
     return {"configurable": {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
 
 
-def _outside_graph() -> Threads:
-    if current_run.get():
-        raise InvalidRequest("a node deletes, copies or prunes a thread; do that in the handler, after the graph")
-    return Threads()
+async def _ids() -> list[str]:
+    adapter = current_adapter()
+    return [key.removeprefix(LOGS) for key in await adapter.read(LOGS, partial(adapter.live.keys, LOGS))]
 
 
 async def _read(thread_id: str) -> Thread:
     if (run := current_run.get()) and run.stored.id == thread_id:
         return run.thread
-    if (stored := await Threads().open(thread_id)).is_lost:
-        raise stored.changed("by a prune or a deletion while this task was waiting")
-    return stored.thread
+    return _walked.get() or await recall(thread_id)
 
 
-async def _write(thread_id: str, rows: list[Row], finished: str) -> None:
+async def _write(thread_id: str, thread: Thread, rows: list[Row], finished: str) -> None:
+    def with_pieces(stored: Stored) -> list[Row]:
+        stored.thread.pieces.known |= thread.pieces.known
+        return rows
+
     if not (run := current_run.get()):
-        await (threads := Threads()).append(await threads.open(thread_id), rows)
+        await change("langgraph put", thread_id, None, with_pieces)
     elif run.stored.id == thread_id:
         await run.record(rows, finished)
     else:
@@ -282,18 +309,26 @@ async def _write(thread_id: str, rows: list[Row], finished: str) -> None:
         )
 
 
+async def _reset(name: str, thread_id: str, make: Callable[[Stored], list[Row] | None]) -> None:
+    if current_run.get():
+        raise InvalidRequest("a node deletes, copies or prunes a thread; do that in the handler, after the graph")
+    await change(f"langgraph {name}", thread_id, None, make, is_reset=True)
+
+
 async def _keep(thread_id: str, select: Callable[[Thread], list[Row]]) -> None:
     """Rewrite a thread with only the selected checkpoints and what they use."""
-    threads, thread = _outside_graph(), await _read(thread_id)
-    kept = {(row.namespace, row.id) for row in select(thread)}
-    if len(kept) == len(thread.checkpoints):
-        return
-    writes = [row for row in thread.rows if row.kind == "write" and (row.namespace, row.id) in kept]
-    interrupted = {row.info[1] for row in writes if row.info[3] == INTERRUPT}
 
-    def is_used(row: Row) -> bool:
-        if row.kind in ("answers", "result"):
-            return row.id.partition("/")[0] in interrupted
-        return row.kind == "transcript" or (row.namespace, row.id) in kept
+    def rewrite(stored: Stored) -> list[Row] | None:
+        thread = stored.thread
+        if len(kept := {(row.namespace, row.id) for row in select(thread)}) == len(thread.checkpoints):
+            return None
+        recent = {id(row) for row in thread.since(thread.latest[""])} if "" in thread.latest else set()
 
-    await threads.replace(thread_id, [*filter(is_used, thread.rows)] if kept else [], thread.pieces)
+        def is_used(row: Row) -> bool:
+            if row.kind in ("answers", "result", "run"):
+                return id(row) in recent or (thread.run is not None and row.id == thread.run.id)
+            return row.kind == "transcript" or (row.namespace, row.id) in kept
+
+        return [*filter(is_used, thread.rows)] if kept else []
+
+    await _reset("prune", thread_id, rewrite)

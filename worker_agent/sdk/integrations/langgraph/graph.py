@@ -10,7 +10,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, TypeVar, cast
-from uuid import UUID, uuid4
+from uuid import UUID
 from weakref import WeakSet
 
 from langchain_core.runnables import RunnableConfig
@@ -26,15 +26,17 @@ from langgraph.types import Command
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.payloads import to_plain
+from coordinator.features.tasks.waits import WAITS_MAX
+from worker_agent.sdk.adapter import block_on
 from worker_agent.sdk.errors import PermanentError
-from worker_agent.sdk.integrations.langgraph.abandoned import with_tool_results
+from worker_agent.sdk.integrations.langgraph import hooks
 from worker_agent.sdk.integrations.langgraph.checkpointer import DEFAULT_THREAD_ID, Checkpointer
-from worker_agent.sdk.integrations.langgraph.run import Run, current_run
+from worker_agent.sdk.integrations.langgraph.run import Run, claim, current_run
 from worker_agent.sdk.integrations.langgraph.serializer import make_strict
-from worker_agent.sdk.integrations.langgraph.storage import Threads, block_on
+from worker_agent.sdk.integrations.langgraph.storage import Stored, change, current_adapter, load
 from worker_agent.sdk.integrations.langgraph.store import Store
-from worker_agent.sdk.integrations.langgraph.tools import record_tool_calls
-from worker_agent.sdk.replay.inbox import GRAPH_STEP_NAME
+from worker_agent.sdk.integrations.langgraph.thread import Row
+from worker_agent.sdk.replay.identity import digest
 
 Graph = TypeVar("Graph", bound=Pregel[Any, Any, Any, Any])
 Source = Callable[[Run, Any, RunnableConfig], AsyncGenerator[Any]]
@@ -76,7 +78,7 @@ def durable(graph: Graph, *, waits: bool = True) -> Graph:
     serde = graph.checkpointer.serde if isinstance(graph.checkpointer, BaseCheckpointSaver) else None
     graphs: list[Any] = [graph, *(each for _, each in graph.get_subgraphs(recurse=True) if isinstance(each, Pregel))]
     serde = make_strict(serde, {name for each in graphs for name in build_serde_allowlist(channels=each.channels)})
-    record_tool_calls(graph)
+    hooks.install()
     result = graph.copy({"checkpointer": Checkpointer(serde=serde), "store": store})
     bases = (type(graph),) if isinstance(graph, _Durable) else (_Durable, type(graph))
     result.__class__ = type(type(graph).__name__, bases, {"waits": waits})
@@ -164,25 +166,33 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             raise InvalidRequest("a durable graph runs inside a graph that is not; apply durable() to the outer graph")
         return patch_configurable(config, {"thread_id": str(address.get("thread_id", DEFAULT_THREAD_ID))})
 
-    async def _begin(self, config: RunnableConfig, input: Any) -> Run:
-        """Return the run that an earlier attempt began with the same input and thread, or a new one."""
-        threads = Threads()
+    async def _begin(self, config: RunnableConfig, input: Any, asked_by: str = "") -> Run:
+        """Return the run that an earlier attempt began here, or a new one, which may answer the run `asked_by`."""
+        adapter, thread_id = current_adapter(), config["configurable"]["thread_id"]
         _lift_thread_limit()
-        if step := threads.ctx._replay.step_name:
+        if step := adapter.step_name:
             raise InvalidRequest(f"step {step!r} calls a durable graph, which records itself; call it outside the step")
-        await threads.ctx._inbox.begin_graph()
-        stored = await threads.open(config["configurable"]["thread_id"])
+
+        def take(stored: Stored) -> list[Row] | None:
+            run_id, latest = digest([adapter.ctx.task_id, adapter.ctx.idempotency_key]), stored.thread.run
+            if latest and latest.id == run_id:
+                return None
+            if asked_by and not (latest and latest.id == asked_by):
+                raise stored.changed("by another task while this one waited for an answer, which is now void")
+            return [claim(run_id)]
+
+        await adapter.refuse_interruptions()
         shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
-        run_id = await threads.ctx.step(GRAPH_STEP_NAME, _new_run_id, stored.id, stored.version, shown)
+        run_id = await change("langgraph input", thread_id, shown, take)
         saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
-        return Run(threads, stored, run_id, saver.serde)
+        return Run(await load(thread_id, is_fresh=False), run_id, saver.serde)
 
     async def _call(
         self, source: Source, input: Any, config: RunnableConfig | None, is_streaming: bool
     ) -> AsyncGenerator[Any]:
-        config = self._addressed(config)
+        config, asked_by = self._addressed(config), ""
         while True:
-            run = await self._begin(config, input)
+            run = await self._begin(config, input, asked_by)
             async with aclosing(
                 run.follow(partial(self._continue, source, run, input, config), is_streaming)
             ) as chunks:
@@ -190,23 +200,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                     yield chunk
             if not self.waits or not run.interrupts:
                 return
-            config = _at_latest(config)
-            input = Command(resume=await self._ask(run, config))
-
-    async def _ask(self, run: Run, config: RunnableConfig) -> dict[str, Any]:
-        """Wait for the answers to a run's interrupts. Each has its own signal, so a repeated answer does no harm."""
-        threads, answers, version = Threads(), {}, run.stored.version
-        for name, value in run.interrupts:
-            await threads.ctx.emit({"signal": name, "interrupt": to_plain(value)})
-        for name, _ in run.interrupts:
-            answers[name] = await threads.ctx.wait_for(name, default=_NOTHING)
-            if answers[name] is _NOTHING:
-                raise PermanentError(f"nobody has answered interrupt {name} for a year")
-        if (await threads.open(run.stored.id)).version != version and not threads.ctx._replay.is_behind:
-            pending = {each.id for each in (await self.aget_state(config)).interrupts}
-            if not pending.issuperset(answers):
-                raise run.stored.changed("by another task while this one waited for an answer, which is now void")
-        return answers
+            config, input, asked_by = _at_latest(config), Command(resume=await _ask(run)), run.id
 
     async def _continue(self, source: Source, run: Run, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
         """Run the graph, without the part of its input that an earlier attempt has stored."""
@@ -216,10 +210,6 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             input, config = Command(resume=input.resume) if is_answer else None, _at_latest(config)
         elif isinstance(input, Command) and any(row.kind == "write" and row.info[1] == NULL_TASK_ID for row in rows):
             input = None if input.resume is None else Command(resume=input.resume)
-        if isinstance(input, dict) and "checkpoint_id" not in config["configurable"] and _is_interrupted(run):
-            # With an id, the state leaves out the pending writes, which new input discards.
-            at_interrupt = patch_configurable(config, {"checkpoint_id": run.thread.latest[""].id})
-            input = with_tool_results(self, run, await self.aget_state(at_interrupt), input)
         if isinstance(input, Command) and input.resume is not None and not _is_by_id(input.resume):
             input = await self._answer_by_id(run, input, config)
         async with aclosing(source(run, input, config)) as chunks:
@@ -254,6 +244,19 @@ class _WatchedRuntime(Runtime[Any]):
         return merged.override(stream_writer=write)
 
 
+async def _ask(run: Run) -> dict[str, Any]:
+    """Wait for the answers to a run's interrupts. Each has its own signal, so a repeated answer does no harm."""
+    ctx, answers = run.adapter.ctx, dict[str, Any]()
+    for name, value in run.interrupts:
+        await ctx.emit({"signal": name, "interrupt": to_plain(value)})
+    with run.adapter.acting_for_handler():
+        while names := [name for name, _ in run.interrupts if name not in answers]:
+            if not (selected := await ctx.select(*names[:WAITS_MAX])):
+                raise PermanentError(f"nobody has answered interrupt {names[0]} for a year")
+            answers[selected.name] = selected.value
+    return answers
+
+
 def _is_interrupted(run: Run) -> bool:
     latest = run.thread.latest.get("")
     return latest is not None and any(row.info[3] == INTERRUPT for row in run.thread.writes(latest))
@@ -264,10 +267,6 @@ def _lift_thread_limit() -> None:
     if (loop := asyncio.get_running_loop()) not in _unlimited_loops:
         _unlimited_loops.add(loop)
         loop.set_default_executor(ThreadPoolExecutor(sys.maxsize, "node"))
-
-
-async def _new_run_id(*_identity: Any) -> str:
-    return uuid4().hex
 
 
 def _without_message_ids(value: Any) -> Any:

@@ -35,7 +35,6 @@ class Pieces:
 
     def __init__(self) -> None:
         self.known: dict[bytes, bytes] = {}
-        self._new: dict[bytes, bytes] = {}
 
     def add(self, typed: tuple[str, bytes]) -> Ref:
         """Store a serialized value."""
@@ -44,8 +43,7 @@ class Pieces:
             hashes = []
             for piece in _cut_hashes(data) if depth else _cut(data):
                 hashes.append(key := hashlib.blake2b(piece, digest_size=HASH_BYTES, salt=bytes([depth])).digest())
-                if key not in self.known:
-                    self.known[key] = self._new[key] = piece
+                self.known.setdefault(key, piece)
             depth, data = depth + 1, b"".join(hashes)
         return Ref(typed[0], depth, data)
 
@@ -55,11 +53,6 @@ class Pieces:
         for _ in range(ref.depth):
             data = b"".join(self.known[key] for key in _hashes(data))
         return ref.type, data
-
-    def take_new(self) -> dict[bytes, bytes]:
-        """Return the pieces that `add` has created since the last call."""
-        new, self._new = self._new, {}
-        return new
 
     def needed_by(self, refs: Iterable[Ref], stored: Container[bytes]) -> dict[bytes, bytes]:
         """Return the pieces of some values, except those that are stored already, with all below them."""

@@ -2,38 +2,38 @@
 
 The graph runs as a step, in an asyncio task of its own. The handler *follows* it through a queue.
 
-1. Rows go into the journal at once, as notes. The follower publishes them to the user's state, which commits later.
+1. Rows go into the thread's log at once, in the write of a note. A retry reads them from there.
 2. A stream chunk goes to the follower at once, but into a note only when the node or tool call that made it has
    finished. A replay yields the noted chunks again, so the handler computes and emits the same, and the runtime
    retracts what it had emitted for the others.
-3. Chunks and rows are numbered in the order of the queue. A replay therefore publishes at the same points.
-4. Interrupts are noted only with the end of the run. Otherwise a retry could give an answer to the next question.
+3. Interrupts and errors are stored only with the end of the run. Otherwise a retry could give an answer to the next
+   question.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, NamedTuple
 
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.sdk.errors import Suspended, Throttled
 from worker_agent.sdk.integrations.langgraph.pieces import Ref
-from worker_agent.sdk.integrations.langgraph.storage import Stored, Threads
-from worker_agent.sdk.integrations.langgraph.thread import VALUE, Row, Thread, pack, unpack
+from worker_agent.sdk.integrations.langgraph.storage import LOGS, Stored, current_adapter
+from worker_agent.sdk.integrations.langgraph.thread import Row, Thread, pack, unpack
 from worker_agent.sdk.replay.failures import restore_failure, store_failure
-from worker_agent.sdk.replay.files import FileChanges
-from worker_agent.sdk.replay.inbox import GRAPH_RUN_PREFIX
 
 current_run: ContextVar[Run | None] = ContextVar("graph run", default=None)
 
+CALL_KEY = "__tool_call"
+"""In the config of a tool call: what tells it from the others of its node."""
 DRAIN_TURNS = 24
 """Turns of the event loop within which a chunk passes through the queues of LangGraph and LangChain."""
 _TUPLE, _EXCEPTION = "__tuple__", "__exception__"
@@ -50,34 +50,39 @@ class _Chunk(NamedTuple):
 class Run:
     """One run of a graph in one attempt."""
 
-    def __init__(self, threads: Threads, stored: Stored, run_id: str, serde: SerializerProtocol) -> None:
+    def __init__(self, stored: Stored, run_id: str, serde: SerializerProtocol) -> None:
         self.id = run_id
         self.stored = stored
         self.serde = serde
+        self.adapter = current_adapter()
+        self.loop = asyncio.get_running_loop()
         self.thread = Thread(stored.thread.pieces, stored.thread.rows)
-        """With the rows that are not published yet."""
-        self.resumed_rows: list[Row] = []
-        """What earlier attempts have noted."""
+        """With this attempt's rows."""
+        claims = self.thread.find("run", "", run_id)
+        self.resumed_rows = self.thread.since(claims[0]) if claims else []
+        """What earlier attempts have stored."""
         self.has_replayed_chunks = False
-        self.items: dict[str, Row] = {}
-        """The changes to the store, by state key."""
         self.interrupts: list[tuple[str, Any]] = []
         """The ids and values of the interrupts at which the run has ended."""
         self.is_atomic = False
         """Whether the run cannot be continued half-way, so that all its rows are noted with its end."""
         self.tool_calls: set[asyncio.Future[None]] = set()
-        self._threads = threads
-        self._replay = threads.ctx._replay
-        self._queue: asyncio.Queue[tuple[int, list[Row] | None, Any] | None] = asyncio.Queue()
+        self.nodes: dict[asyncio.Task[None], str] = {}
+        """Those in flight, with the ids of their checkpoints."""
+        self.task_ids: dict[tuple[str, str], str] = {}
+        """The recorded LangGraph tasks of the resumed checkpoints, by checkpoint and path."""
+        self.noted = defaultdict[str, asyncio.Event](asyncio.Event)
+        """By owner."""
+        self._version = stored.version
+        self._logged_pieces, self._noted_pieces = set(stored.pieces), set(stored.pieces)
+        self._queue: asyncio.Queue[tuple[Any] | None] = asyncio.Queue()
         self._count = 0
         self._notes = 0
-        self._published = 0
         self._writing: asyncio.Future[None] | None = None
         self._chunks: list[_Chunk] = []
         """Those that are not noted yet."""
         self._custom: deque[tuple[Any, frozenset[str]]] = deque()
         self._held: list[Row] = []
-        self._unpublished: list[Row] = []
         self._kept_output: list[int] = []
         self._kept_files: list[Any] = []
         """What the finished nodes of earlier attempts have changed in an open workspace."""
@@ -103,82 +108,59 @@ class Run:
     async def follow(self, source: Callable[[], AsyncGenerator[Any]], is_streaming: bool) -> AsyncGenerator[Any]:
         """Yield the noted chunks, and then those of `source`, which is called only if the run is unfinished."""
         self._is_streaming = is_streaming
-        for _, rows, ref in await self._read_notes():
-            if rows is None:
-                self.has_replayed_chunks = True
-                yield _restore_types(self.load(ref))
-            else:
-                await self._publish(rows)
+        for _, ref in await self._read_notes():
+            self.has_replayed_chunks = True
+            yield _restore_types(self.load(Ref(*ref)))
 
-        async def graph() -> None:
-            await self._produce(source)
-
-        producer = asyncio.create_task(self._threads.ctx.step(GRAPH_RUN_PREFIX + self.id[:8], graph))
+        step = self.adapter.step(f"langgraph run {self.id[:8]}", self.id, partial(self._produce, source), role="tool")
+        producer = asyncio.create_task(step)
         producer.add_done_callback(lambda _: self._queue.put_nowait(None))
         try:
             while event := await self._queue.get():
-                _, rows, chunk = event
-                if rows is None:
-                    yield chunk
-                else:
-                    await self._publish(rows)
+                with self.adapter.covered():  # After a crash, an unfinished node may make other chunks.
+                    yield event[0]
                 self._queue.task_done()
-            if not producer.cancelled() and isinstance(producer.exception(), Exception) and self._writing:
-                await self._note_rest()
-            if producer.cancelled() or not isinstance(producer.exception(), Suspended | Throttled):
-                await self._publish([], is_last=True)  # The handler may survive the graph's failure.
+            if self._chunks and not producer.cancelled() and isinstance(producer.exception(), Exception):
+                await self._note_rest([])  # The handler may survive the graph's failure.
             producer.result()
         except GeneratorExit:
-            if not self._replay.is_closed:
-                await self._note_rest()
+            if not self._has_ended:
+                await self._note_rest([Row("run", "", self.id, ["", False] if self.nodes else [], {})])
             raise
         finally:
             self._has_ended = True
-            producer.cancel()
-            await asyncio.gather(producer, *filter(None, [self._writing]), return_exceptions=True)
+            for each in (tasks := [producer, *self.nodes]):
+                each.cancel()
+            await asyncio.gather(*tasks, *filter(None, [self._writing]), return_exceptions=True)
 
-    async def _read_notes(self) -> list[tuple[int, list[Row] | None, Any]]:
-        events: list[tuple[int, list[Row] | None, Any]] = []
-        texts = await self._replay.notes(self.id)
-        for text in texts:
-            rows, pieces, note = unpack(json.loads(text))
+    async def _read_notes(self) -> list[Any]:
+        """Return the chunks to replay, with their numbers."""
+        chunks: list[Any] = []
+        for text in (texts := await self.adapter.notes(self.id)):
+            _, pieces, note = unpack(json.loads(text))
             self.thread.pieces.known |= pieces
-            self._add(rows)
-            self.resumed_rows += rows
-            self._count, self._notes = note["number"], self._notes + 1
+            self._noted_pieces.update(pieces)
+            self._count, self._notes = note["count"], self._notes + 1
             self._kept_output += note["output"]
             self._kept_files += note.get("files", ())
-            events.append((self._count, rows, None))
-            # Unfinished chunks stand only if the handler has gone on to commit what it made of them.
-            if not note.get("is_rest") or (text is texts[-1] and self._replay.is_behind):
-                events += [(number, None, Ref(*ref)) for number, ref in note["chunks"]]
+            # Unfinished chunks stand only if the handler has gone on to record what it made of them.
+            if not note.get("is_rest") or (text is texts[-1] and self.adapter.is_replaying):
+                chunks += note["chunks"]
             if "interrupts" in note:
                 self.interrupts, self._has_ended = self.load(Ref(*note["interrupts"])), True
-        return sorted(events, key=lambda event: event[0])
-
-    async def _publish(self, rows: list[Row], is_last: bool = False) -> None:
-        """Publish at the end, and at each checkpoint of a stream, which the handler may leave at any chunk."""
-        self._unpublished += rows
-        if not is_last and not (self._is_streaming and any(_is_root_checkpoint(row) for row in rows)):
-            return
-        rows, self._unpublished, state = self._unpublished, [], self._threads.ctx.state
-        for row in rows:
-            if row.kind == "item":
-                await (state.put(row.id, self.load(row.refs[VALUE])) if row.refs else state.delete(row.id))
-        if rows := [row for row in rows if row.kind != "item"]:
-            self._published += len(rows)
-            await self._threads.append(self.stored, rows, f"{self.id}.{self._published}")
+        return sorted(chunks)
 
     # The graph's side
 
     async def _produce(self, source: Callable[[], AsyncGenerator[Any]]) -> None:
-        self._take_output = self._replay.divide(_name_part, self._kept_output)
-        for changes in self._kept_files:
-            await self._replay.files.replay("langgraph node", [changes])
+        self._take_output = self.adapter.divide(_name_part, self._kept_output)
+        await self.adapter.restore_files(self._kept_files)
         if self._has_ended:
             return
-        if self.stored.is_lost:
-            raise self.stored.changed("by a prune or a deletion while this task was waiting")
+        if not self.thread.run or self.thread.run.id != self.id:
+            raise self.stored.changed("by another task since this one was stopped")
+        if not (self.thread.run.info and self.thread.run.info[0]):  # An earlier attempt has left the stream.
+            await self.record([claim(self.id)])
         current_run.set(self)
         self._is_pulling.set()
         try:
@@ -190,9 +172,14 @@ class Run:
             raise
         finally:
             self._is_pulling.set()
-        chunks_left, self._chunks = self._chunks, []
-        interrupts = list(self.dump(self.interrupts))
-        await self._note("end", self._held, chunks_left, self._take_output(""), interrupts=interrupts)
+        if self._writing:
+            await self._writing
+        if await self.stored.read() != self._version:
+            raise self.stored.changed("by something else while the graph was running")
+        chunks_left, self._chunks, self._has_ended = self._chunks, [], True
+        # An update does not tell whether the nodes before it were cut off.
+        end = Row("run", "", self.id, ["", False] if self.is_atomic else [], {})
+        await self._note("end", [*self._held, end], chunks_left, self._take_output(""), self.dump(self.interrupts))
 
     async def join_tool_calls(self) -> None:
         """Wait for the tool calls that a ToolNode has left running, because another one has raised."""
@@ -208,7 +195,7 @@ class Run:
             ) from None
         self._count += 1
         self._chunks.append(_Chunk(self._count, ref, self._owners(chunk)))
-        self._queue.put_nowait((self._count, None, chunk))
+        self._queue.put_nowait((chunk,))
         if self._is_between_steps:  # As in LangGraph, a handler that leaves the stream here starts no further node.
             self._is_between_steps = False
             self._is_pulling.clear()
@@ -239,7 +226,7 @@ class Run:
 
     def hold(self, rows: list[Row]) -> None:
         """Add rows that are noted with the end of the run."""
-        self._add(rows)
+        self.thread.add(rows)
         self._held += rows
 
     async def record(self, rows: list[Row], finished: str = "") -> None:
@@ -251,11 +238,9 @@ class Run:
         if self.is_atomic:
             self.hold(rows)
             return
-        self._add(rows)
-        files: list[FileChanges] = []
-        if finished:  # A checkpoint too, or it could overtake the note that holds its files.
-            async with self._replay.files.step(files):  # It takes all changes since the last one ended.
-                pass
+        self.thread.add(rows)
+        # A checkpoint takes the files too, or it could overtake the note that holds them.
+        files = await self.adapter.changed_files() if finished else []
         if self._is_streaming and finished:
             turns = 0
             while turns < DRAIN_TURNS:
@@ -267,35 +252,52 @@ class Run:
         final = [chunk for chunk in self._chunks if finished in chunk.owners]
         self._chunks = [chunk for chunk in self._chunks if finished not in chunk.owners]
         output = self._take_output(finished) if finished else []
-        await self._note(rows[0].kind, rows, final, output, files=[list(each) for each in files])
+        await self._note(rows[0].kind, rows, final, output, files=files, is_progress=bool(finished))
+        self.noted[finished].set()
         if self._is_streaming and _is_root_checkpoint(rows[0]):
             await self._queue.join()
             self._is_between_steps = True
 
-    def _add(self, rows: list[Row]) -> None:
-        self.thread.add(row for row in rows if row.kind != "item")
-        self.items |= {row.id: row for row in rows if row.kind == "item"}
+    async def _note_rest(self, rows: list[Row]) -> None:
+        self._has_ended = True
+        with suppress(Exception):  # Then the attempt fails anyway, or has ended.
+            await self._note("end", rows, self._chunks, [], is_rest=True, is_progress=False)
 
-    async def _note_rest(self) -> None:
-        if self._chunks:
-            self._has_ended = True
-            with suppress(Exception):  # Then the attempt fails anyway.
-                await self._note("end", [], self._chunks, [], is_rest=True)
-
-    async def _note(self, name: str, rows: list[Row], chunks: list[_Chunk], output: list[int], **more: Any) -> None:
-        self._count += 1
-        note = {"number": self._count, "chunks": [[each.number, list(each.ref)] for each in chunks], "output": output}
-        text = json.dumps(pack(rows, self.thread.pieces.take_new(), note | more))
+    async def _note(
+        self,
+        name: str,
+        rows: list[Row],
+        chunks: list[_Chunk],
+        output: list[int],
+        interrupts: Ref | None = None,
+        is_progress: bool = True,
+        **more: Any,
+    ) -> None:
+        note = {"count": self._count, "chunks": [[each.number, list(each.ref)] for each in chunks], "output": output}
+        refs = [each.ref for each in chunks]
+        if interrupts:
+            note["interrupts"] = list(interrupts)
+            refs.append(interrupts)
+        self._noted_pieces.update(pieces := self.thread.pieces.needed_by(refs, self._noted_pieces))
+        text = json.dumps(pack([], pieces, note | more))
         previous, number, self._notes = self._writing, self._notes, self._notes + 1
 
         async def write() -> None:
             if previous:  # A note may use the pieces of earlier ones.
                 await previous
-            await self._replay.note(self.id, number, f"langgraph {name}", text)
+            entries = [await self.stored.entry(self._version, rows, self._logged_pieces)] if rows else []
+            appends = {LOGS + self.stored.id: entries}
+            await self.adapter.note(self.id, number, f"langgraph {name}", text, appends, is_progress=is_progress)
+            self._version = entries[0][1] if entries else self._version
 
-        self._queue.put_nowait((self._count, rows, None))
         self._writing = asyncio.create_task(write())
         await asyncio.shield(self._writing)
+
+
+def claim(run_id: str) -> Row:
+    """Return the row with which a run of this task takes its thread."""
+    adapter = current_adapter()
+    return Row("run", "", run_id, [adapter.ctx.task_id, adapter.is_serial], {})
 
 
 def graph_owner(namespace: str) -> str:
@@ -313,9 +315,8 @@ def owners_of(metadata: Mapping[str, Any], is_graph: bool = False) -> frozenset[
 
 def _name_part() -> str:
     """Name the LangGraph task and the tool call that the current code belongs to, like its owner."""
-    config = var_child_runnable_config.get() or {}
-    task_id = config.get("configurable", {}).get("__pregel_task_id")
-    return f"{task_id}/{config.get('metadata', {}).get('lc_tool_call_id')}/" if task_id else ""
+    settings = (var_child_runnable_config.get() or {}).get("configurable", {})
+    return f"{task_id}/{settings.get(CALL_KEY)}" if (task_id := settings.get("__pregel_task_id")) else ""
 
 
 def _is_root_checkpoint(row: Row) -> bool:

@@ -1,162 +1,167 @@
-"""Keep threads in the user's state.
+"""Keep each thread in a log of the user's state. A change is stored at once, so it outlasts its task.
 
-A thread is a log of packed rows and a *head*, which names the version that the log's last entry produces. Every change
-reads and writes the head, so two tasks that change one thread conflict. The journal records only that read. The log is
-read past the journal, because a version always means the same rows; recording it would copy the whole thread into the
-journal of every task that waits.
+1. Each change names the version on which it is based. Readers skip it unless that is the current one, so tasks that
+   race cannot mix their rows. A writer reads the log back to learn whether it has won.
+2. A run of a graph *holds* its thread, from its first row to its last. Other tasks wait until it or its task has ended.
+3. A *reset* replaces all rows. The entries before it are trimmed when its task commits, since a replay may read them.
+
+The log is read past the journal, because a version always means the same rows.
 """
 
 from __future__ import annotations
 
-import asyncio
-import json
-from collections import defaultdict
-from collections.abc import Coroutine
-from dataclasses import dataclass, field
-from typing import Any, TypeVar
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.logs import PAGE_ENTRIES_MAX
+from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context, current_context
-from worker_agent.sdk.errors import PermanentError, RetryAfter
+from worker_agent.sdk.errors import PermanentError
 from worker_agent.sdk.integrations.langgraph.pieces import Pieces
 from worker_agent.sdk.integrations.langgraph.thread import Row, Thread, pack, unpack
-from worker_agent.sdk.replay.identity import digest
-from worker_agent.sdk.runtime import ReadLog
 
-T = TypeVar("T")
+LOGS = "langgraph/threads/"
+PART_CHARS = 512 << 10
+"""A larger change takes several entries."""
+POLL_S_MAX = 600
+"""How late a task may notice that a thread's holder has left it without ending, as at an interrupt."""
 
-HEADS, LOGS = "langgraph/threads/", "langgraph/checkpoints/"
-ENTRY_CHARS_MAX = 64 << 10
-"""A larger entry becomes a blob, which has no size limit and takes no room in the task's atomic write."""
-_BLOB = "@"
+_loaded = WeakKeyDictionary[Context, "dict[str, Stored]"]()
 
 
 class ThreadChanged(PermanentError):
     """Another task has changed or deleted a thread on which this task depends."""
 
 
-@dataclass
-class Stored:
-    """A thread at one version."""
+def current_adapter() -> Adapter:
+    """Return an adapter for the running task. Raises InvalidRequest if that has no user."""
+    if not (ctx := current_context()).user:
+        raise InvalidRequest("a durable graph keeps its threads in a user's state; submit the task with a user")
+    return Adapter(ctx)
 
-    id: str
-    version: str
-    """Empty if the thread does not exist."""
-    thread: Thread = field(default_factory=lambda: Thread(Pieces()))
-    stored_pieces: set[bytes] = field(default_factory=set)
-    is_lost: bool = False
-    """Whether this is a replay, and the log has been rewritten since. Its pieces may still serve the replay."""
+
+class Stored:
+    """A thread, as far as its log has been read."""
+
+    def __init__(self, thread_id: str) -> None:
+        self.id = thread_id
+        self.version = ""
+        self.thread = Thread(Pieces())
+        self.pieces: set[bytes] = set()
+        """Those that the log has since its last reset."""
+        self.reset_position = 0
+        self._end = 0
+        self._parts: dict[str, list[Any]] = {}
+        """For each incomplete change: its position, and its texts."""
+        self._first = ""
+        """The version at the start of a trimmed log, whose base is gone."""
 
     def changed(self, when: str) -> ThreadChanged:
         """Return the error for a thread that is no longer as this task knew it."""
         return ThreadChanged(f"LangGraph thread {self.id!r} was changed {when}; send the request again")
 
+    async def read(self, until: str | None = None) -> str:
+        """Apply the new entries, or those up to a version. Return the version."""
+        adapter, end = current_adapter(), self._end + 1
+        while self._end < end and self.version != until:
+            page, end = await adapter.live.page(LOGS + self.id, start := self._end)
+            if end < start:  # The key was deleted.
+                vars(self).update(vars(Stored(self.id)))
+            for position, (base, version, count, index, text) in enumerate(page.values, page.start):
+                if position < self._end or self.version == until:
+                    continue
+                self._first, self._end = version if position > self._end else self._first, position + 1
+                if not index:
+                    self._parts[version] = [position]
+                self._parts.setdefault(version, []).append(text)
+                if index + 1 == count and (base == self.version or version == self._first):
+                    first_position, *parts = self._parts.pop(version)
+                    rows = self._apply("".join(parts), first_position)
+                    # A prune keeps what was the latest checkpoint.
+                    self.version = base if base == until and rows else version
+        return self.version
 
-_loaded = WeakKeyDictionary[Context, dict[str, Stored]]()
-_locks = WeakKeyDictionary[Context, defaultdict[str, asyncio.Lock]]()
+    def _apply(self, text: str, position: Any) -> list[Row]:
+        rows, pieces, is_reset = unpack(text)
+        if is_reset:
+            self.thread, self.pieces, self.reset_position = Thread(self.thread.pieces), set(), position
+        self.thread.pieces.known |= pieces
+        self.thread.add(rows)
+        self.pieces.update(pieces)
+        return rows
 
-
-class Threads:
-    """The threads of the running task's user, with the task's own changes."""
-
-    def __init__(self) -> None:
-        self.ctx = current_context()
-        if not self.ctx.user:
-            raise InvalidRequest("a durable graph keeps its threads in a user's state; submit the task with a user")
-        self._loaded = _loaded.setdefault(self.ctx, {})
-        self._locks = _locks.setdefault(self.ctx, defaultdict(asyncio.Lock))
-
-    async def ids(self) -> list[str]:
-        """Return the ids of all threads."""
-        return [key.removeprefix(HEADS) for key in await self.ctx.state.keys(HEADS)]
-
-    async def open(self, thread_id: str) -> Stored:
-        """Return a thread as it is now, or as it was at this point of a replay."""
-        async with self._locks[thread_id]:
-            version = await self.ctx.state.get(HEADS + thread_id, "")
-            if thread_id not in self._loaded or self._loaded[thread_id].version != version:
-                self._loaded[thread_id] = await self._load(thread_id, version)
-            return self._loaded[thread_id]
-
-    async def append(self, stored: Stored, rows: list[Row], version: str = "") -> None:
-        """Add rows, as a change that commits with the task's others.
+    async def entry(self, base: str, rows: list[Row], pieces: set[bytes], is_reset: bool = False) -> list[Any]:
+        """Return the log entry that completes a change, after storing any others. Its second item is the version.
 
         Args:
-            version: Names the result, in every attempt. By default it is derived from the rows.
-
-        Raises:
-            ThreadChanged: `stored` is not the current version.
+            pieces: Those that the log has. The new ones are added.
         """
-        async with self._locks[stored.id]:
-            if await self.ctx.state.get(HEADS + stored.id, "") != stored.version:
-                raise stored.changed("by something else while the graph was running")
-            version = version or digest([stored.version, pack(rows, {}, None)])
-            # A replay drops its changes, so it needs no pieces, which a later prune may have removed.
-            refs = () if self.ctx._replay.is_behind else (ref for row in rows for ref in row.refs.values())
-            try:
-                pieces = stored.thread.pieces.needed_by(refs, stored.stored_pieces)
-            except KeyError:
-                raise stored.changed("by a prune while this task was using it") from None
-            if len(entry := pack(rows, pieces, version)) > ENTRY_CHARS_MAX:
-                await self.ctx.blobs.put(name := _blob_prefix(stored.id) + version, entry.encode())
-                entry = _BLOB + name
-            await self.ctx.state.append(LOGS + stored.id, entry)
-            await self.ctx.state.put(HEADS + stored.id, version)
-            stored.version = version
-            stored.thread.add(rows)
-            stored.stored_pieces.update(pieces)
+        needed = self.thread.pieces.needed_by((ref for row in rows for ref in row.refs.values()), pieces)
+        pieces.update(needed)
+        text, version = pack(rows, needed, is_reset), uuid4().hex[:16]
+        texts = [text[start : start + PART_CHARS] for start in range(0, len(text), PART_CHARS)]
+        *earlier, last = ([base, version, len(texts), index, each] for index, each in enumerate(texts))
+        for entry in earlier:
+            await current_adapter().live.append(LOGS + self.id, entry)
+        return last
 
-    async def replace(self, thread_id: str, rows: list[Row], pieces: Pieces) -> None:
-        """Replace all rows of a thread, and free the space of the old ones. Without rows, delete it."""
-        async with self._locks[thread_id]:
-            old_version = await self.ctx.state.get(HEADS + thread_id, "")
-            for blob in await self.ctx.blobs.list(_blob_prefix(thread_id)):
-                await self.ctx.blobs.delete(blob.name)
-            await self.ctx.state.delete(LOGS + thread_id)
-            await self.ctx.state.delete(HEADS + thread_id)
-            stored = self._loaded[thread_id] = Stored(thread_id, "")
-            stored.thread.pieces.known = dict(pieces.known)
-        if rows:
-            await self.append(stored, rows, digest([old_version, pack(rows, {}, None)]))
-
-    async def _load(self, thread_id: str, version: str) -> Stored:
-        stored, replay = Stored(thread_id, version), self.ctx._replay
-        is_complete, start, end = not version, 0, int(bool(version))
-        while start < end:
-            page = await replay.request(ReadLog(LOGS + thread_id, start, None, PAGE_ENTRIES_MAX))
-            _, end, start, entries = json.loads(page or "[0,0,0,[]]")
-            for entry in map(json.loads, entries):
-                if entry.startswith(_BLOB):
-                    entry = (await self.ctx.blobs.get(entry.removeprefix(_BLOB))).decode()
-                rows, pieces, entry_version = unpack(entry)
-                stored.thread.pieces.known |= pieces
-                if not is_complete:
-                    stored.thread.add(rows)
-                    stored.stored_pieces.update(pieces)
-                    is_complete = entry_version == version
-            start += len(entries) or end
-        stored.is_lost = not is_complete
-        if stored.is_lost and not replay.is_behind:
-            raise RetryAfter(0.1, f"LangGraph thread {thread_id!r} was rewritten while this task was reading it")
-        return stored
+    async def write(self, rows: list[Row], is_reset: bool = False) -> bool:
+        """Make a change, and return whether it is the latest one."""
+        entry = await self.entry(self.version, rows, set(() if is_reset else self.pieces), is_reset)
+        await current_adapter().live.append(LOGS + self.id, entry)
+        return bool(await self.read() == entry[1])
 
 
-def _blob_prefix(thread_id: str) -> str:
-    return f"{LOGS}{digest(thread_id)}/"
+async def load(thread_id: str, *, is_fresh: bool = True) -> Stored:
+    """Return a thread, without recording that. Unless `is_fresh`, it may be as this attempt has last read it."""
+    loaded = _loaded.setdefault(current_adapter().ctx, {})
+    stored = loaded.setdefault(thread_id, Stored(thread_id))
+    if is_fresh or not stored.version:
+        await stored.read()
+    return stored
 
 
-def block_on(call: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the running task's event loop, from another thread."""
-    try:
-        ctx = current_context()
-        if asyncio._get_running_loop() is ctx._loop:
-            raise InvalidRequest(
-                "async code called a blocking method of a durable graph, its checkpointer or its store; "
-                "await the async form, such as ainvoke or aget, or declare the caller with a plain def"
-            )
-    except InvalidRequest:
-        call.close()
-        raise
-    return ctx.blocking._wait(call)
+async def recall(thread_id: str) -> Thread:
+    """Return a thread as it is now, or as it was at this point of a replay."""
+    stored = _loaded.setdefault(current_adapter().ctx, {}).setdefault(thread_id, Stored(thread_id))
+    version = await current_adapter().read(LOGS + thread_id, stored.read)
+    if version != stored.version and await (stored := Stored(thread_id)).read(version) != version:
+        raise stored.changed("by a prune or a deletion since this task read it")
+    return stored.thread
+
+
+async def change(
+    name: str, thread_id: str, place: Any, make: Callable[[Stored], list[Row] | None], *, is_reset: bool = False
+) -> str:
+    """Add rows in a step, once no other task holds the thread. Return the id of its latest run.
+
+    Args:
+        name: The step's name.
+        place: Identifies the step further.
+        make: Returns the rows, or None if there is nothing to do. It may be called again.
+    """
+    adapter, ended = current_adapter(), ""
+
+    async def write(ended: str) -> list[Any]:
+        stored = await load(thread_id)
+        while True:
+            holder, is_serial = (stored.thread.run and stored.thread.run.info) or ("", False)
+            # Serial tasks never run side by side.
+            if holder not in ("", ended, adapter.ctx.task_id) and not (is_serial and adapter.is_serial):
+                return [holder, 0, ""]
+            if (rows := make(stored)) is None or await stored.write(rows, is_reset):
+                return ["", stored.reset_position, stored.thread.run.id if stored.thread.run else ""]
+
+    for waits in itertools.count():
+        holder, position, run_id = await adapter.step(name, [thread_id, place], partial(write, ended), role="tool")
+        if not holder:
+            break
+        with adapter.acting_for_handler():
+            ended = holder if await adapter.ctx.select(tasks=[holder], timeout_s=min(2**waits, POLL_S_MAX)) else ""
+    if is_reset and position:
+        await adapter.ctx.state.trim(LOGS + thread_id, before=position)
+    return str(run_id)

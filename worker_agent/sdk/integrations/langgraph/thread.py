@@ -6,6 +6,7 @@ import base64
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from typing import Any, Literal, NamedTuple
 
 import ormsgpack
@@ -19,16 +20,16 @@ CHECKPOINT, METADATA, VALUE = "__checkpoint__", "__metadata__", "__value__"
 class Row(NamedTuple):
     """One fact about a thread. A later row with the same key replaces it.
 
-    | kind       | id           | info                                  |
-    | checkpoint | checkpoint   | parent                                |
-    | write      | checkpoint   | task path, task, index, channel       |
-    | transcript | transcript   | base, parent transcript               |
-    | answers    | a tool call  |                                       |
-    | result     | a tool call  |                                       |
-    | item       | a state key  | A change to the store, not the thread |
+    | kind       | id           | info                                                                          |
+    | checkpoint | checkpoint   | parent                                                                        |
+    | write      | checkpoint   | task path, task, index, channel                                               |
+    | transcript | transcript   | base, parent transcript                                                       |
+    | answers    | a tool call  | whether it has stopped at a question of its own                               |
+    | result     | a tool call  | whether it has used `@task`s                                                  |
+    | run        | a run        | holder, whether that is serial; empty if the run has ended and cut off no node |
     """
 
-    kind: Literal["checkpoint", "write", "transcript", "answers", "result", "item"]
+    kind: Literal["checkpoint", "write", "transcript", "answers", "result", "run"]
     namespace: str
     id: str
     info: list[Any]
@@ -44,6 +45,8 @@ class Thread:
         self.checkpoints: dict[tuple[str, str], Row] = {}
         self.latest: dict[str, Row] = {}
         """The newest checkpoint of each namespace."""
+        self.run: Row | None = None
+        """The newest row of kind run."""
         self._others: defaultdict[tuple[str, str, str], list[Row]] = defaultdict(list)
         self.add(rows)
 
@@ -51,6 +54,8 @@ class Thread:
         """Append rows."""
         for row in rows:
             self.rows.append(row)
+            if row.kind == "run":
+                self.run = row
             if row.kind != "checkpoint":
                 self._others[row.kind, row.namespace, row.id].append(row)
                 continue
@@ -61,6 +66,10 @@ class Thread:
     def find(self, kind: str, namespace: str, row_id: str) -> list[Row]:
         """Return the rows with a key, oldest first. Not for checkpoints."""
         return self._others.get((kind, namespace, row_id), [])
+
+    def since(self, row: Row) -> list[Row]:
+        """Return the rows that follow one."""
+        return [*takewhile(lambda each: each is not row, reversed(self.rows))][::-1]
 
     def writes(self, checkpoint: Row) -> list[Row]:
         """Return the pending writes of a checkpoint in LangGraph's order. Only special channels can be overwritten."""

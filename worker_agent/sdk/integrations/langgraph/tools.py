@@ -24,52 +24,53 @@ from langgraph._internal._constants import (
     RESUME,
 )
 from langgraph.errors import GraphInterrupt
-from langgraph.prebuilt import ToolNode
-from langgraph.pregel import Pregel
 from langgraph.types import Command, Interrupt
 
-from worker_agent.sdk.integrations.langgraph.run import Run, current_run
-from worker_agent.sdk.integrations.langgraph.storage import block_on
+from worker_agent.sdk.adapter import block_on
+from worker_agent.sdk.integrations.langgraph.run import CALL_KEY, Run, current_run
 from worker_agent.sdk.integrations.langgraph.thread import VALUE, Row
 from worker_agent.sdk.replay.identity import digest
 
 
-def record_tool_calls(graph: Pregel[Any, Any, Any, Any]) -> None:
-    """Change the ToolNodes of a graph and its subgraphs. Outside a durable graph they behave as before."""
-    for node in graph.nodes.values():
-        # `wrap_tool_call` would also change which errors the node handles.
-        if isinstance(tools := node.bound, ToolNode) and "_run_one" not in vars(tools):
-            vars(tools).update(_run_one=partial(_call, tools._run_one), _arun_one=partial(_acall, tools._arun_one))
-        for subgraph in node.subgraphs:
-            if isinstance(subgraph, Pregel):
-                record_tool_calls(subgraph)
-
-
-async def _acall(function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
-    if not (run := current_run.get()):
-        return await function(tool_call, input_type, runtime)
-    run.tool_calls.add(ended := asyncio.get_running_loop().create_future())
+async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
+    """Stand in for `ToolNode._arun_one`, which is `function`."""
+    if not (run := current_run.get()) or asyncio.get_running_loop() is not run.loop:
+        return await function(node, tool_call, input_type, runtime)
+    run.tool_calls.add(ended := run.loop.create_future())
     try:
         if results := await (call := _Call(run, tool_call, runtime.config)).begin():
             return results[0]
-        with call.running():
-            result = await function(tool_call, input_type, runtime)
-        await call.finish(result)
-        return result
+        async with run.adapter.working(tool_call["name"], role="tool"):
+            try:
+                with call.running():
+                    result = await function(node, tool_call, input_type, runtime)
+            except GraphInterrupt:
+                await call.record_answers()
+                raise
+            return await call.finish(result)
     finally:
         run.tool_calls.remove(ended)
         ended.set_result(None)
 
 
-def _call(function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
+def call_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
+    """Stand in for `ToolNode._run_one`, which is `function`."""
     if not (run := current_run.get()):
-        return function(tool_call, input_type, runtime)
+        return function(node, tool_call, input_type, runtime)
     if results := block_on((call := _Call(run, tool_call, runtime.config)).begin()):
         return results[0]
-    with call.running():
-        result = function(tool_call, input_type, runtime)
-    block_on(call.finish(result))
-    return result
+    try:
+        with call.running():
+            result = function(node, tool_call, input_type, runtime)
+    except GraphInterrupt:
+        block_on(call.record_answers())
+        raise
+    return block_on(call.finish(result))
+
+
+def call_key(tool_call: Any) -> str:
+    """Identify a call within its node. Some models repeat their ids."""
+    return f"/{tool_call['id']}/{digest([tool_call['name'], repr(tool_call['args'])])[:8]}"
 
 
 class _Call:
@@ -80,21 +81,27 @@ class _Call:
         self._config = config
         self._settings = config["configurable"]
         self._owner = f"{self._settings[CONFIG_KEY_TASK_ID]}/{tool_call['id']}/"
-        # Some models leave out the ids, or repeat them.
-        self._id = self._owner + digest([tool_call["name"], repr(tool_call["args"])])[:8]
+        self._id = self._settings[CONFIG_KEY_TASK_ID] + call_key(tool_call)
         self._answers: list[Any] = []
-        self._uses_tasks = False
+        self._uses_tasks = self._is_asking = False
 
     async def begin(self) -> list[Any]:
         """Return the recorded result in a list, if there is one. Otherwise collect the answers to its interrupts."""
-        if rows := self._run.thread.find("result", "", self._id):
+        # The @tasks of a call are recorded and numbered by the whole node, so such a call must run again.
+        if (rows := self._run.thread.find("result", "", self._id)) and not rows[-1].info[0]:
             return [_restore(self._run.load(rows[-1].refs[VALUE]))]
         if rows := self._run.thread.find("answers", "", self._id):
             self._answers = self._run.load(rows[-1].refs[VALUE])
         if self._interrupt_id in (given := self._settings.get(CONFIG_KEY_RESUME_MAP) or {}):
             self._answers.append(given[self._interrupt_id])
-            self._run.hold([Row("answers", "", self._id, [], {VALUE: self._run.dump(self._answers)})])
+            await self.record_answers()
         return []
+
+    async def record_answers(self) -> None:
+        """Record the answers so far, and whether the call waits for another."""
+        await self._run.record(
+            [Row("answers", "", self._id, [self._is_asking], {VALUE: self._run.dump(self._answers)})]
+        )
 
     @property
     def _interrupt_id(self) -> str:
@@ -112,14 +119,14 @@ class _Call:
             subgraph_counter=partial(next, subgraphs),
         )
         own = {CONFIG_KEY_SCRATCHPAD: scratchpad, CONFIG_KEY_SEND: self._send, CONFIG_KEY_CALL: self._start_task}
-        self._config["configurable"] = self._settings | own
+        self._config["configurable"] = self._settings | own | {CALL_KEY: self._id.partition("/")[2]}
         token = var_child_runnable_config.set(self._config)
         try:
             yield
         except GraphInterrupt as error:
             if next(questions) <= len(self._answers):  # It comes from a subgraph.
                 raise
-            [asked] = error.args[0]
+            [asked], self._is_asking = error.args[0], True
             own_id = Interrupt(asked.value, self._interrupt_id, response_schema=asked.response_schema)
             raise GraphInterrupt((own_id,)) from None
         finally:
@@ -132,10 +139,11 @@ class _Call:
         self._uses_tasks = True
         return self._settings[CONFIG_KEY_CALL](*args, **kwargs)
 
-    async def finish(self, result: Any) -> None:
-        """Record the result, unless the call has used `@task`s, which are recorded and numbered by the whole node."""
-        if not self._uses_tasks:
-            await self._run.record([Row("result", "", self._id, [], {VALUE: self._run.dump(result)})], self._owner)
+    async def finish(self, result: Any) -> Any:
+        """Record the result, and return it."""
+        row = Row("result", "", self._id, [self._uses_tasks], {VALUE: self._run.dump(result)})
+        await self._run.record([row], "" if self._uses_tasks else self._owner)
+        return result
 
 
 def _restore(result: Any) -> Any:

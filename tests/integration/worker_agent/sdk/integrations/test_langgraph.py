@@ -102,9 +102,11 @@ async def answer_all(tester: AppTester, task_id: str, answer: Callable[[Any], An
     """Answer each interrupt that a task waits for, and return their values."""
     asked = []
     while names := tester.waits_for(task_id):
-        [value] = [each["interrupt"] for each in tester.output if isinstance(each, dict) and each["signal"] in names]
+        [value] = [
+            each["interrupt"] for each in tester.output if isinstance(each, dict) and each["signal"] == names[-1]
+        ]
         asked.append(value)
-        await tester.signal(task_id, names[0], answer(value))
+        await tester.signal(task_id, names[-1], answer(value))
     return asked
 
 
@@ -120,7 +122,7 @@ async def test_the_checkpointer_passes_the_conformance_suite() -> None:
     base = ["put", "put_writes", "get_tuple", "list", "delete_thread"]
     app = App()
     app.task()(conform)
-    async with AppTester(app) as tester:
+    async with AppTester(app, replay=False) as tester:  # The suite draws random ids.
         for capability in [*base, "delete_for_runs", "copy_thread", "prune"]:
             assert await tester.run("conform", {"capability": capability}, user=capability) == [True, []]
 
@@ -135,7 +137,7 @@ async def test_threads_belong_to_their_user() -> None:
             await tester.run("turn")
 
 
-async def test_a_failed_task_leaves_nothing_and_its_retry_resumes() -> None:
+async def test_a_failed_task_resumes_with_the_same_input() -> None:
     calls = Counter[str]()
 
     async def remember(_: Log) -> Log:
@@ -157,7 +159,6 @@ async def test_a_failed_task_leaves_nothing_and_its_retry_resumes() -> None:
     async with serve(graph, ask=ask) as tester:
         with pytest.raises(ConnectionError):
             await tester.run("ask", user="ann", task_id="1")
-        assert not tester.state["ann"]
         with pytest.raises(NonDeterministic, match="langgraph input"):
             await tester.run("ask", user="ann", task_id="1")
         assert await tester.run("ask", user="ann", task_id="1") == ["in", "first", {"n": 1}]
@@ -321,15 +322,19 @@ async def test_the_functional_api_resumes() -> None:
 
 
 async def test_concurrent_tasks_lose_no_history() -> None:
-    both = asyncio.Barrier(2)
+    """They take turns, also if the first stops at a question instead of ending."""
+    seen = []
 
-    async def meet(state: Log) -> None:
-        if len(state["log"]) == 1:
-            await both.wait()
+    async def work(state: Log) -> Log:
+        seen.append(state["log"][-1])
+        return {"log": [interrupt("ok?") if state["log"][-1] == "ask" else "done"]}
 
-    async with serve(durable(build(meet))) as tester:
-        await asyncio.gather(*(tester.run("turn", {"value": value}, user="ann") for value in "ab"))
-        assert sorted(await tester.run("turn", {"value": "c"}, user="ann")) == ["a", "b", "c"]
+    async with serve(durable(build(work))) as tester:
+        await asyncio.gather(*(tester.run("turn", {"value": value}, user="ann") for value in "abc"))
+        log = await tester.run("turn", user="ann")
+        assert (sorted(log[::2]), log[1::2], sorted(seen)) == (["a", "b", "c", "in"], ["done"] * 4, sorted(log[::2]))
+        tester.send("turn", {"value": "ask"}, user="bob")
+        assert await tester.result(tester.send("turn", user="bob")) == ["ask", "in", "done"]
 
 
 @pytest.mark.parametrize("change", ["turn", "delete", "prune"])
@@ -377,10 +382,10 @@ async def test_a_message_during_an_approval_leaves_no_tool_call_unanswered(
     _, asking, worked, unpaid, last = model.requests[-1]["messages"]
     assert [worked["tool_call_id"], unpaid["tool_call_id"]] == [each["id"] for each in asking["tool_calls"]]
     assert (worked["content"], last["content"]) == ("worked", "never mind")
-    assert "no result" in unpaid["content"]
+    assert "not carried out" in unpaid["content"]
 
 
-async def test_an_interrupting_message_waits_for_a_graph(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_interrupting_message_waits_for_a_graph() -> None:
     async def interrupted(state: Log) -> Log:
         if not sent:
             sent.append(tester.send("chat", {"message": "second"}, user="ann", on_busy="interrupt"))
@@ -393,7 +398,6 @@ async def test_an_interrupting_message_waits_for_a_graph(monkeypatch: pytest.Mon
     async def chat(message: str) -> Any:
         return (await graph.ainvoke({"log": [message]}))["log"]
 
-    monkeypatch.setattr("worker_agent.sdk.replay.inbox.START_GRACE_S", 0)
     async with AppTester(app) as tester:
         await tester.run("chat", {"message": "first"}, user="ann")
         assert await tester.result(sent[0]) == ["first", "paid", "reply", "second", "paid", "reply"]
@@ -464,7 +468,8 @@ async def test_a_message_of_several_megabytes() -> None:
         await tester.run("turn", user="ann")
         assert await tester.run("turn", user="ann") == ["in", large, "in"]
         await tester.run("delete", user="ann")
-        assert (tester.state["ann"], tester.blobs["ann"]) == ({}, {})
+        assert len(json.dumps(tester.state["ann"])) < 200
+        assert await tester.run("turn", {"value": "new"}, user="ann") == ["new", large]
 
 
 @pytest.mark.parametrize("turns", [20, pytest.param(100, marks=pytest.mark.campaign)])

@@ -1,0 +1,115 @@
+"""The nodes and tool calls of a graph count as steps, for the limits and the shutdown that only a cluster has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.errors import TaskFailed
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.behaviour, pytest.mark.full]
+
+APP = '''
+import asyncio, os
+from langchain_core.messages import AIMessage
+from langchain_core.tools import tool
+from langgraph.config import get_store, get_stream_writer
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from worker_agent import App, current_context
+from worker_agent.sdk.integrations.langgraph import durable
+
+app = App()
+
+@tool
+async def work(path: str) -> str:
+    """Count a start, and wait for a file."""
+    with open(path, "a") as starts:
+        starts.write("x")
+    while not os.path.exists(path + ".done"):
+        await asyncio.sleep(0.01)
+    return str(os.getpid())
+
+def calling(*names):
+    def plan(state):
+        path = state["messages"][0].content
+        calls = [{"name": "work", "args": {"path": path + each}, "id": each} for each in names]
+        return {"messages": [AIMessage("", tool_calls=calls)]}
+    return plan
+
+def chain(**nodes):
+    return StateGraph(MessagesState).add_sequence([*nodes.items()]).add_edge(START, next(iter(nodes)))
+
+async def beside(state):
+    await work.ainvoke({"path": state["messages"][0].content + "beside"})
+
+async def broken(state):
+    get_stream_writer()("half")
+    await get_store().aput(("notes",), "a", {"text": "x" * 2_000_000})
+    raise ValueError(len((await get_store().aget(("notes",), "a")).value["text"]))
+
+inner = chain(plan=calling("a"), tools=ToolNode([work]), again=calling("b"), more=ToolNode([work])).compile()
+both = durable(chain(inner=inner).add_node(beside).add_edge(START, "beside").compile())
+
+@app.task(timeout_s=2, attempts_max=3)
+async def slow(path: str) -> None:
+    await durable(inner).ainvoke({"messages": [path]})
+
+@app.task(attempts_max=1)
+async def parallel(path: str) -> list[str]:
+    chunks = [each async for each in both.astream({"messages": [path]}, stream_mode="values")]
+    return [each.content for each in chunks[-1]["messages"] if each.type == "tool"]
+
+@app.task(attempts_max=2)
+async def fails() -> None:
+    async for _ in durable(chain(broken=broken).compile()).astream({"messages": []}, stream_mode="custom"):
+        pass
+'''
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    directory = tmp_path_factory.mktemp("graphs")
+    (directory / "graphs.py").write_text(APP)
+    graces = {"stop_grace_s": 0.1, "step_grace_s": WorkerSettings().step_grace_s}
+    with app_cluster(directory, "graphs:app", workers=1, **graces) as running:  # type: ignore[arg-type]
+        yield running
+
+
+def test_a_tool_that_outlasts_the_timeout_is_started_once(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The error names it."""
+    with pytest.raises(TaskFailed, match="'work'"):
+        cluster.client().tasks.submit("slow", {"path": f"{tmp_path}/"}, user="ann").result(WAIT_S)
+    assert (tmp_path / "a").read_text() == "x"
+
+
+def test_a_failing_node_uses_up_the_attempts(cluster: LocalCluster) -> None:
+    """What it streams and stores in each attempt is no progress."""
+    with pytest.raises(TaskFailed, match="ValueError: 2000000"):
+        (task := cluster.client().tasks.submit("fails", user="bob")).result(WAIT_S)
+    assert len(task.get().attempts) == 2
+
+
+def test_sigterm_finishes_the_nodes_in_flight_and_starts_no_other(cluster: LocalCluster, tmp_path: Path) -> None:
+    """A subgraph stops between two nodes, while the node beside it still runs."""
+    client, worker = cluster.client(), cluster.process("w1")
+    task = client.tasks.submit("parallel", {"path": f"{tmp_path}/"}, user="cy")
+    wait_until(lambda: (tmp_path / "a").exists() and (tmp_path / "beside").exists(), "both have started")
+    worker.request_stop()
+    wait_until(lambda: client.pools.list()[0].instances[0].excluded_reason == "draining", "it is stopping")
+    for name in "ab":
+        (tmp_path / f"{name}.done").touch()
+    wait_until(lambda: any(step.name == "langgraph result" for step in task.steps()), "the call is recorded")
+    (tmp_path / "beside.done").touch()
+    assert worker.wait()
+    cluster.start(["w1"])
+    first, second = task.result(WAIT_S)
+    assert first != second
+    assert [(tmp_path / name).read_text() for name in ("a", "b", "beside")] == ["x"] * 3
+    assert [each.outcome for each in task.get().attempts] == ["released", "succeeded"]

@@ -1,0 +1,84 @@
+"""Wrap the start of LangGraph's graphs, nodes and tool calls, for which it has no hooks.
+
+The wrappers are global, so that they also reach graphs that a node builds. Outside a durable graph they do nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import cache, partial, partialmethod
+from typing import Any
+
+from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP, CONFIG_KEY_CHECKPOINTER
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import _loop, _runner
+from langgraph.pregel._algo import task_path_str
+
+from worker_agent.sdk.adapter import block_on
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.integrations.langgraph.run import current_run
+from worker_agent.sdk.integrations.langgraph.tools import acall_tool, call_tool
+from worker_agent.sdk.integrations.langgraph.unfinished import prepare, refuse
+from worker_agent.sdk.outages import find_outage
+
+
+@cache
+def install() -> None:
+    """Install the wrappers, once."""
+    for owner, name, wrapper in (
+        (_loop.AsyncPregelLoop, "__aenter__", _aenter),
+        (_loop.SyncPregelLoop, "__enter__", _enter),
+        (ToolNode, "_arun_one", acall_tool),  # `wrap_tool_call` would also change which errors the node handles.
+        (ToolNode, "_run_one", call_tool),
+    ):
+        setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
+    vars(_runner)["arun_with_retry"] = partial(_run_node, vars(_runner)["arun_with_retry"])
+
+
+async def _aenter(loop: Any, enter: Callable[..., Any]) -> Any:
+    if run := current_run.get():
+        await prepare(run, loop)
+    await enter(loop)
+    # The first node of an @entrypoint may have effects, and its id depends on the input's checkpoint.
+    if run and (stored := getattr(loop, "_put_checkpoint_fut", None)):
+        await asyncio.wait([stored])
+    return loop
+
+
+def _enter(loop: Any, enter: Callable[..., Any]) -> Any:
+    if (run := current_run.get()) and not asyncio._get_running_loop():
+        block_on(prepare(run, loop))
+    return enter(loop)
+
+
+async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **options: Any) -> Any:
+    """Run a node or a @task as work in flight. That ends with its note, which LangGraph causes after this returns."""
+    if not (run := current_run.get()) or asyncio.get_running_loop() is not run.loop:
+        return await function(task, *args, **options)
+    settings, result = task.config["configurable"], run.loop.create_future()
+    *_, checkpoint_id = settings[CONFIG_KEY_CHECKPOINT_MAP].values()
+    if run.task_ids.get((checkpoint_id, task_path_str(task.path)), task.id) != task.id:
+        refuse(run, f"has recorded another task, or other edges, where the graph now runs {task.name!r}")
+
+    async def work() -> None:
+        async with run.adapter.working(task.name, role="model" if task.retry_policy else "tool"):
+            result.set_result(await function(task, *args, **options))
+            if settings.get(CONFIG_KEY_CHECKPOINTER):
+                await run.noted[task.id].wait()
+
+    run.nodes[working := asyncio.create_task(work())] = checkpoint_id
+    working.add_done_callback(run.nodes.pop)
+    try:
+        await asyncio.wait([working, result], return_when=asyncio.FIRST_COMPLETED)
+    except asyncio.CancelledError as error:
+        working.cancel(*error.args)
+        await asyncio.gather(working, return_exceptions=True)
+        raise
+    try:
+        return (result if result.done() else working).result()
+    except (Exception, Throttled) as error:
+        # LangGraph would cancel the other nodes, and do so again in each of the many attempts during an outage.
+        if task.path[-1] is not True and (isinstance(error, Throttled) or find_outage(error)):
+            await asyncio.wait([working, *(each for each, at in run.nodes.items() if at == checkpoint_id)])
+        raise
