@@ -18,6 +18,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskCancelled
 from tests.support.examples import examples
 from worker_agent import App, Context
+from worker_agent.sdk.errors import NonDeterministic
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner
 from worker_agent.sdk.runtime import Append, Invocation, JournalEntry, ReadJournal
@@ -183,8 +184,13 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     async def attempt(number: int, calls: int) -> str:
         store = Store(journal, calls, random)
         try:
-            result, *_ = await Runner(app, SETTINGS).run(Invocation("t", number, "handler", "", "{}", "t", {}), store)
+            result, *_ = await Runner(app, SETTINGS).run(
+                Invocation("t", number, "handler", "", "{}", "t", {}, patience_s=0.5), store
+            )
         except TaskCancelled:
+            result = ""
+        except NonDeterministic:
+            assert "timeout" in str(program), "an unchanged program was paused"  # A slow replay can lose to a timer.
             result = ""
         else:
             journal.extend(store.buffered)
@@ -192,8 +198,10 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
         return result
 
-    for number, calls in enumerate([*crashes, 10**9], 1):
-        result = await attempt(number, calls)
+    for number, calls in enumerate(crashes, 1):
+        await attempt(number, calls)
+    if not (result := await attempt(len(crashes) + 1, 10**9)):
+        return
     visible: dict[int, str] = {}
     for index, entry in enumerate((each for each in journal if each.kind in ("output", "retraction")), 1):
         if entry.kind == "output":

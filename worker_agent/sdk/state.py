@@ -307,7 +307,8 @@ class State:
             if copy := await replay.recall(f"log {expected}"):
                 return first, end, start, copy
             for each in (request, ReadLog(key, start, None, count)):
-                if digest(texts := json.loads(await replay.request(each) or "[[]]")[-1][:count])[:16] == expected:
+                page: str | None = await replay.request(each)
+                if digest(texts := json.loads(page or "[[]]")[-1][:count])[:16] == expected:
                     break
             else:
                 if replay.is_behind:

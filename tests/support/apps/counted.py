@@ -4,10 +4,10 @@ from collections import Counter
 from typing import Any
 
 from worker_agent import App, Context
-from worker_agent.sdk.replay import calls
+from worker_agent.sdk.replay import writer
 from worker_agent.tasks.executor.channel import Channel
 
-calls.LEASE_CHECK_S = calls.APPEND_REPLY_S_MAX = 1e9  # The count must not depend on the machine's speed.
+writer.LEASE_CHECK_S = writer.APPEND_REPLY_S_MAX = 1e9  # The count must not depend on the machine's speed.
 app = App()
 _requests = Counter[str]()
 _call = Channel.call

@@ -128,7 +128,7 @@ class Replay:
         while cursor:
             entries += page
             page, cursor = await self.request(ReadJournal(cursor))
-        steps = []
+        steps: list[JournalEntry] = []
         for entry in (*entries, *page):
             (self._output.load if entry.kind in ("output", "retraction") else steps.append)(entry)
         self.journal.load(steps)

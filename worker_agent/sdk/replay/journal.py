@@ -10,6 +10,7 @@ The log is only appended to. A `revision` entry drops earlier ones, or releases 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
@@ -107,20 +108,36 @@ class Journal:
                 self.stale_key = ""
             if record.kind == "commit":
                 self.commits, segment = self.commits + 1, []
-        for step in sorted({each.path.rpartition("/")[0] for each in records.values() if each.kind == "failure"}):
-            if not any(each.path == step for each in records.values()):
-                self._forget_failures(records, segment, step)
+        self._forget_failures(records, segment)
         self._index(records.values())
 
-    def _forget_failures(self, records: dict[int, Record], segment: list[Record], step: str) -> None:
-        """Forget the failures in the handler, or in an unfinished step, that none of its own calls has acted on."""
-        inside = [each for each in records.values() if each.path.startswith(f"{step}/") or not step]
-        last_success = max((each.began for each in inside if each.is_success), default=-1)
-        failures = [each.number for each in inside if each.kind == "failure" and each.number > last_success]
-        if failures:
-            later = [each for each in inside if each.began >= failures[0]]
-            dropped = failures + [each.number for each in later if each.role in ("read", "time")]
-            _revise(records, segment, self.revise(dropped, [each.number for each in later]))
+    def _forget_failures(self, records: dict[int, Record], segment: list[Record]) -> None:
+        """Drop each failure after which its enclosing step, or else the handler, has begun nothing that succeeded."""
+        if not (failures := [each for each in records.values() if each.kind == "failure"]):
+            return
+        last_success: dict[str, int] = {}
+        for each in records.values():
+            for step in ("", *_ancestors(each.path)) if each.is_success else ():
+                last_success[step] = max(last_success.get(step, -1), each.began)
+        ended = {each.path for each in records.values() if each.kind == "step"}
+        first: dict[str, int] = {}
+        dropped = []
+        for each in sorted(failures, key=lambda each: each.path.count("/")):
+            step = each.path.rpartition("/")[0]
+            if each.number > last_success.get(step, -1) and ended.isdisjoint(_ancestors(each.path)):
+                dropped.append(each.number)
+                first.setdefault(step, each.number)
+            else:
+                ended.add(each.path)
+        if not dropped:
+            return
+        released, earliest = [], min(dropped)
+        for each in records.values():
+            if any(each.began >= first.get(step, math.inf) for step in ("", *_ancestors(each.path))):
+                (dropped if each.role in ("read", "time") else released).append(each.number)
+            elif each.began >= earliest and each.path.count("/") > 1:  # Another step may have waited for its lock.
+                released.append(each.number)
+        _revise(records, segment, self.revise(dropped, released))
 
     def _index(self, records: Iterable[Record]) -> None:
         for record in records:

@@ -158,7 +158,7 @@ async def test_select_takes_the_first_signal_or_task_and_leaves_the_others() -> 
         return "done"
 
     async def work(ctx: Context) -> list[Any]:
-        child_id = await ctx.submit(child)
+        child_id = await ctx.submit("child")
         await ctx.sleep(5)
         ends = [await ctx.select("a", "b", tasks=[child_id], timeout_s=60) for _ in range(4)]
         assert ends.pop() == (child_id, None)
