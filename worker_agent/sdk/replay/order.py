@@ -52,7 +52,7 @@ class Order:
         self._last_loaded = 0
         self._new_calls: dict[asyncio.Future[None], str] = {}
         self._waiting = 0
-        self._is_settling = False
+        self._turns_left = 0
         self._timer: asyncio.TimerHandle | asyncio.Future[None] | None = None
 
     def load(self, records: Iterable[Record], last_number: int) -> None:
@@ -71,7 +71,7 @@ class Order:
     @property
     def is_idle(self) -> bool:
         """Whether the handler has reacted to every call that has ended."""
-        return not self._queue and not self._is_settling
+        return not self._queue and not self._turns_left
 
     def add(self, record: Record) -> None:
         """Take a call that has just ended. Follow it with `turn` if it is ordered."""
@@ -96,11 +96,13 @@ class Order:
                 await prepare
             if record not in self._queue:
                 return
-            if len(self._queue) == 1 and not self._is_settling and record.number > self._last_loaded:
+            if len(self._queue) == 1 and not self._turns_left and record.number > self._last_loaded:
                 self._pass(record)
                 return
             future = self._queue[record] = self._loop.create_future()
             self._waiting += 1
+            if record.number <= self._last_loaded:  # The call took at least that long, while other branches went on.
+                self._settle()
             try:
                 self._advance()
                 await self._branches.block(future)
@@ -127,7 +129,7 @@ class Order:
         self.close()
 
     def _advance(self) -> None:
-        if self._is_settling:
+        if self._turns_left:
             return
         if self._queue:
             head, state = next(iter(self._queue.items()))
@@ -153,14 +155,18 @@ class Order:
         if (is_replayed := record.number <= self._last_loaded) and record.kind == "commit":
             self._on_commit(record)
         if is_replayed or self._queue or self.open_calls > 1:  # A lone call has nothing to overtake.
-            self._is_settling = True
-            self._settle(TURNS)
+            self._settle()
 
-    def _settle(self, turns: int) -> None:
-        if turns:
-            self._loop.call_soon(self._settle, turns - 1)
+    def _settle(self) -> None:
+        if not self._turns_left:
+            self._loop.call_soon(self._count_turn)
+        self._turns_left = TURNS
+
+    def _count_turn(self) -> None:
+        self._turns_left -= 1
+        if self._turns_left:
+            self._loop.call_soon(self._count_turn)
         else:
-            self._is_settling = False
             self._advance()
 
     def _expire(self, missing: Record, has_lingered: bool = False) -> None:
