@@ -31,9 +31,9 @@ def suspended_task() -> tuple[Task, list[Row]]:
     ]
     return Task(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
-        row("wait", "ctx.wait_for yes", 1, 150, key="p"),
-        row("wake", "ctx.wait_for yes", 2, 150, 910, key='["p", "signal-id"]', value="true"),
-        row("wait", "ctx.sleep", 2, 950, key="q"),
+        row("wait", "ctx.wait_for yes", 1, 150, key='["/w.1"]'),
+        row("wake", "ctx.wait_for yes", 2, 150, 910, key='["/w.1e", ["yes", "id"]]', value="true"),
+        row("wait", "ctx.sleep", 2, 950, key='["/w.2"]'),
     ]
 
 
