@@ -170,7 +170,7 @@ class Adapter:
         """The user's state, past the journal and the task's commit."""
         return LiveState(self.ctx)
 
-    def working(self, name: str, *, role: Literal["tool", "model"]) -> AbstractAsyncContextManager[None]:
+    def working(self, name: str, *, role: Literal["tool", "model", "node"]) -> AbstractAsyncContextManager[None]:
         """Count a block that ends with a note as a step in flight.
 
         A worker that is stopping lets it finish, and enters no new one. If a "tool" outlasts the task's `timeout_s`,
@@ -178,9 +178,9 @@ class Adapter:
 
         Args:
             name: Shown in errors.
-            role: See `step`.
+            role: See `step`. A "node" may be either: it counts as a tool until it calls a model.
         """
-        return self._replay.working(name, _ROLES[role])
+        return self._replay.working(name, _ROLES.get(role, "effect"), is_node=role == "node")
 
     @contextmanager
     def acting_for_handler(self) -> Iterator[None]:

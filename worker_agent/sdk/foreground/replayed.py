@@ -131,7 +131,8 @@ class _ShownReplay(Replay):
                 _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
 
     async def _run(self, call: Record, *arguments: Any, **options: Any) -> Any:
-        if not call.name.startswith(GRAPH_RUN_PREFIX) and call.path not in self.journal.unfinished:
+        has_calls = any(path.startswith(f"{call.path}/") for path in self.journal.unclaimed)
+        if not has_calls and not call.name.startswith(GRAPH_RUN_PREFIX):
             stop_replay(f"step {call.name!r} has no recorded result for these arguments")
         if not self.may_enter_steps:
             stop_replay(f"step {call.name!r} did not finish, and entering it without effects needs Linux with Landlock")

@@ -450,12 +450,12 @@ class Replay:
         return await self._call(call, execute, decode)
 
     @asynccontextmanager
-    async def working(self, name: str, role: Role) -> AsyncIterator[None]:
+    async def working(self, name: str, role: Role, is_node: bool = False) -> AsyncIterator[None]:
         """Wait until a step may start, and count the block as one in flight."""
         if self.before_action and role in ("effect", "model"):
             await self.before_action()
         parent, writer = _work.get(), self.writer
-        self.waits.steps.add(work := Work(name, parent, role, may_repeat=role != "effect"))
+        self.waits.steps.add(work := Work(name, parent, role, may_repeat=role != "effect", is_node=is_node))
         self.waits.note_change()
         token = _work.set(work)
         try:
@@ -596,6 +596,8 @@ class Replay:
         """Return the slot of a model call in the running step, or "" outside steps, and an earlier attempt's reply."""
         if not (scope := self.scope).step:
             return "", None
+        if (work := _work.get()) and work.is_node:
+            work.may_repeat = True
         if record := self.journal.values.get(slot := scope.next_path(f"m{request_digest}")):
             self._note_cached(record)
         return slot, await self.recall(slot)

@@ -36,6 +36,8 @@ class Work:
     role: Role
     may_repeat: bool
     """Whether it may start again after the task's `timeout_s` has cut it off."""
+    is_node: bool = False
+    """Whether it may start again once it has called a model."""
     until_s: float = 0
     """The end of its own timeout, on the loop's clock."""
 

@@ -140,6 +140,8 @@ class Checkpointer(BaseCheckpointSaver[int]):
             run.hold(rows)
         elif rows:
             await _write(thread_id, thread, rows, "" if ERROR in channels or channels == {RESUME} else task_id)
+        elif run := current_run.get():
+            run.noted[task_id].set()
 
     async def aget_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
         """Return the messages of a `TranscriptChannel`."""

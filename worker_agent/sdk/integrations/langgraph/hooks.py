@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cache, partial, partialmethod
 from typing import Any
 
-from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP, CONFIG_KEY_CHECKPOINTER
+from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import _loop, _runner
 from langgraph.pregel._algo import task_path_str
@@ -21,6 +21,9 @@ from worker_agent.sdk.integrations.langgraph.run import current_run
 from worker_agent.sdk.integrations.langgraph.tools import acall_tool, call_tool
 from worker_agent.sdk.integrations.langgraph.unfinished import prepare, refuse
 from worker_agent.sdk.outages import find_outage
+
+_IS_NOTED = "__is_noted"
+"""In the config of a graph and its nodes: whether it stores each result at once. A subgraph need not."""
 
 
 @cache
@@ -38,11 +41,15 @@ def install() -> None:
 
 async def _aenter(loop: Any, enter: Callable[..., Any]) -> Any:
     if run := current_run.get():
+        loop.config["configurable"][_IS_NOTED] = bool(loop.checkpointer) and loop.durability != "exit"
         await prepare(run, loop)
+        # With durability="sync", LangGraph awaits this even in a subgraph that has no checkpointer.
+        loop._put_checkpoint_fut = run.loop.create_future()
+        loop._put_checkpoint_fut.set_result(None)
     await enter(loop)
     # The first node of an @entrypoint may have effects, and its id depends on the input's checkpoint.
-    if run and (stored := getattr(loop, "_put_checkpoint_fut", None)):
-        await asyncio.wait([stored])
+    if run:
+        await asyncio.wait([loop._put_checkpoint_fut])
     return loop
 
 
@@ -62,9 +69,9 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
         refuse(run, f"has recorded another task, or other edges, where the graph now runs {task.name!r}")
 
     async def work() -> None:
-        async with run.adapter.working(task.name, role="model" if task.retry_policy else "tool"):
+        async with run.adapter.working(task.name, role="model" if task.retry_policy else "node"):
             result.set_result(await function(task, *args, **options))
-            if settings.get(CONFIG_KEY_CHECKPOINTER):
+            if settings.get(_IS_NOTED):
                 await run.noted[task.id].wait()
 
     run.nodes[working := asyncio.create_task(work())] = checkpoint_id

@@ -25,6 +25,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.sdk.errors import Suspended
 from worker_agent.sdk.integrations.langgraph.pieces import Ref
 from worker_agent.sdk.integrations.langgraph.storage import LOGS, Stored, current_adapter
 from worker_agent.sdk.integrations.langgraph.thread import Row, Thread, pack, unpack
@@ -260,7 +261,7 @@ class Run:
 
     async def _note_rest(self, rows: list[Row]) -> None:
         self._has_ended = True
-        with suppress(Exception):  # Then the attempt fails anyway, or has ended.
+        with suppress(Exception, Suspended):  # Then the attempt fails anyway, or has ended.
             await self._note("end", rows, self._chunks, [], is_rest=True, is_progress=False)
 
     async def _note(

@@ -11,18 +11,19 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import TaskFailed
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.servers.scripted_model import ScriptedModel, script
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 APP = '''
-import asyncio, os
+import asyncio, httpx, os
 from langchain_core.messages import AIMessage
 from langchain_core.tools import tool
 from langgraph.config import get_store, get_stream_writer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from worker_agent import App, current_context
+from worker_agent import App
 from worker_agent.sdk.integrations.langgraph import durable
 
 app = App()
@@ -66,6 +67,15 @@ async def parallel(path: str) -> list[str]:
     chunks = [each async for each in both.astream({"messages": [path]}, stream_mode="values")]
     return [each.content for each in chunks[-1]["messages"] if each.type == "tool"]
 
+@app.task(timeout_s=2, attempts_max=2)
+async def hangs(url: str, prompt: str) -> None:
+    async def think(state):
+        async with httpx.AsyncClient(timeout=None) as client:
+            request = {"model": "scripted", "messages": [{"role": "user", "content": prompt}]}
+            await client.post(url + "/chat/completions", json=request)
+
+    await durable(chain(think=think).compile()).ainvoke({"messages": []})
+
 @app.task(attempts_max=2)
 async def fails() -> None:
     async for _ in durable(chain(broken=broken).compile()).astream({"messages": []}, stream_mode="custom"):
@@ -87,6 +97,14 @@ def test_a_tool_that_outlasts_the_timeout_is_started_once(cluster: LocalCluster,
     with pytest.raises(TaskFailed, match="'work'"):
         cluster.client().tasks.submit("slow", {"path": f"{tmp_path}/"}, user="ann").result(WAIT_S)
     assert (tmp_path / "a").read_text() == "x"
+
+
+def test_a_node_whose_model_hangs_is_tried_again(cluster: LocalCluster, model: ScriptedModel, job: str) -> None:
+    """Unlike a tool, it has had no effect."""
+    model.hold(f"{job}/model/0")
+    arguments = {"url": model.environment["OPENAI_BASE_URL"], "prompt": script(job, "hello")}
+    cluster.client().tasks.submit("hangs", arguments, user=job).result(WAIT_S)
+    assert model.visits(job) == {"model/0": 2}
 
 
 def test_a_failing_node_uses_up_the_attempts(cluster: LocalCluster) -> None:

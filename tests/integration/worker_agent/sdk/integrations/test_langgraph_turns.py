@@ -6,6 +6,7 @@ import asyncio
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Annotated, Any, TypedDict
 
 import openai
@@ -16,7 +17,7 @@ from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.channels.delta import DeltaChannel
 from langgraph.channels.transcript import TranscriptChannel
-from langgraph.config import get_store
+from langgraph.config import get_store, get_stream_writer
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, create_react_agent
@@ -330,8 +331,8 @@ async def test_each_node_and_tool_call_keeps_an_idempotency_key_of_its_own() -> 
     assert len(set(keys)) == len({key for _, key in keys}) == 5
 
 
-@pytest.mark.parametrize("is_step", [False, True])
-async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: str, is_step: bool) -> None:
+@pytest.mark.parametrize("shape", ["client", "step", "subgraph without checkpoints"])
+async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: str, shape: str) -> None:
     """The failed call is made again, although the other node has finished a step since."""
     has_failed, calls = asyncio.Event(), Counter[str]()
 
@@ -340,7 +341,7 @@ async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: st
 
     async def think(_: Log) -> Log:
         try:
-            return {"log": [await (current_context().step("ask", ask) if is_step else ask())]}
+            return {"log": [await (current_context().step("ask", ask) if shape == "step" else ask())]}
         finally:
             has_failed.set()
 
@@ -349,13 +350,16 @@ async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: st
         await has_failed.wait()
         return {"log": [await current_context().step("work", str, "worked")]}
 
-    async with serve(durable(build(think, work, parallel=True))) as tester:
+    is_inner = shape.startswith("subgraph")
+    graph = build(think, work, parallel=True, checkpointer=False if is_inner else None)
+    async with serve(durable(build(graph) if is_inner else graph)) as tester:
         for _ in range(2):
             model.fail(f"{job}/model/0", 503)
             with pytest.raises(openai.InternalServerError) as raised:
                 await tester.run("turn", user="ann", task_id="1")
             assert find_outage(raised.value)
-        assert (await tester.run("turn", user="ann", task_id="1"), calls) == (["in", "hello", "worked"], {"work": 1})
+        assert (await tester.run("turn", user="ann", task_id="1"))[-2:] == ["hello", "worked"]
+        assert calls == {"work": 3 if is_inner else 1}
 
 
 async def test_a_node_falls_back_to_another_model_after_a_429(model: ScriptedModel, job: str) -> None:
@@ -422,6 +426,35 @@ async def test_steps_for_the_chunks_of_a_stream_survive_a_crash() -> None:
         await crash(tester.run("show", user="ann", task_id="1"), trap.sprung.wait())
         await tester.run("show", user="ann", task_id="1")
     assert shown == [[], ["a"], ["a", "b"]]
+
+
+@pytest.mark.parametrize("way", ["break", "break and wait", "timeout"])
+async def test_a_handler_may_give_up_a_graph_in_the_middle_of_a_node(way: str) -> None:
+    """The thread keeps what had finished, and the next turn does not wait."""
+    trap = Trap()
+
+    async def stall(_: Log) -> None:
+        get_stream_writer()("half")
+        await trap.visit()
+
+    graph = durable(build(says("a"), stall))
+
+    async def give_up(ctx: Context) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                async for _ in graph.astream({"log": []}, THREAD, stream_mode="custom"):
+                    if way != "timeout":
+                        break
+                    limit.reschedule(0)
+        if way == "break and wait":
+            await ctx.wait_for("go")
+
+    async with serve(graph, give_up=give_up) as tester:
+        task_id = await tester.start("give_up", user="ann")
+        assert await tester.run("turn", user="ann") == ["a", "in", "a"]
+        if way == "break and wait":
+            await tester.signal(task_id, "go")
+        await tester.result(task_id)
 
 
 async def test_a_thread_can_be_summarized_deleted_and_used_again_in_one_turn() -> None:
