@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable
+from copy import deepcopy
 from typing import Any, cast
 
 from coordinator.api.v1.blob_pb2 import BlobHead
@@ -38,14 +39,15 @@ class StateView:
         self._reader = cast(Reader, shard)
         self._blobs = blobs
         self._settings = settings
-        self._stored: defaultdict[str, dict[str, object]] = defaultdict(dict)
+        self._stored: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        self._log_starts: dict[tuple[str, str], object] = {}
 
-    def _encode(self, user: str, key: str) -> str | bytes | list[str] | None:
+    def _encode(self, user: str, key: str) -> str | bytes | Log | None:
         if key.startswith(NAME_PREFIX):
             return self._blobs.named[user].get(key.removeprefix(NAME_PREFIX))
         if key not in (values := self.values[user]):
             return None
-        return [_text(values[key])] if isinstance(values[key], Log) else _text(values[key])
+        return values[key] if isinstance(values[key], Log) else _text(values[key])
 
     async def store(self, user: str, keys: Iterable[str] | None = None) -> None:
         """Store what the test has changed in some keys, or in all."""
@@ -56,7 +58,7 @@ class StateView:
             if value is None:
                 mutation.delete = True
             elif isinstance(value, list):
-                mutation.log.CopyFrom(LogChange(values=[_text(each).encode() for each in self.values[user][key]]))
+                mutation.log.CopyFrom(LogChange(values=[_text(each).encode() for each in value]))
             else:
                 upload = transfer.upload if isinstance(value, bytes) else transfer.store_value
                 mutation.put = (text := str(await upload(self._blobs, cast(Any, value)))).encode()
@@ -66,7 +68,7 @@ class StateView:
             if isinstance(verdict, writes.Refuse):
                 raise verdict.error
             self._shard.write(user, cast(writes.Accept, verdict).rows)
-            self._stored[user][key] = value
+            self._stored[user][key] = deepcopy(value)
 
     def add_blob(self, user: str, stored: str | None) -> None:
         """Let a user's rows hold a value, if it is a reference."""
@@ -85,14 +87,30 @@ class StateView:
             elif item is None:
                 self.values[user].pop(key, None)
             elif item.value == LOG_MARKER:
-                log = self.values[user][key] = Log()
-                wanted = LogRange(limit=PAGE_ENTRIES_MAX)
-                while (page := logs.read_page(self._reader, user, key, wanted)) and page.values:
-                    log += json.loads(b"[%b]" % b",".join(page.values))
-                    wanted.start = page.start + len(page.values)
+                self._load_log(user, key)
+                continue
             else:
                 self.values[user][key] = json.loads(self._blobs.load(item.value.decode()))
             self._stored[user][key] = self._encode(user, key)
+
+    def _load_log(self, user: str, key: str) -> None:
+        """Decode only the new entries if possible, because an adapter appends with every step."""
+        head = logs.read_page(self._reader, user, key, LogRange())
+        assert head is not None
+        shown, stored = self.values[user].get(key, []), self._stored[user].get(key)
+        if (
+            self._log_starts.get((user, key)) != (head.id, head.first)
+            or not isinstance(stored, list)
+            or shown != stored
+        ):
+            shown, stored = [], []
+        shown, wanted = Log(shown), LogRange(start=head.first + len(stored), limit=PAGE_ENTRIES_MAX)
+        while (page := logs.read_page(self._reader, user, key, wanted)) and page.values:
+            shown += map(json.loads, page.values)
+            stored += map(json.loads, page.values)
+            wanted.start = page.start + len(page.values)
+        self.values[user][key], self._stored[user][key] = shown, stored
+        self._log_starts[user, key] = head.id, head.first
 
 
 def _text(value: object) -> str:
