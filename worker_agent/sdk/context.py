@@ -118,13 +118,15 @@ class _TaskInfo:
     def idempotency_key(self) -> str:
         """The running step's own key, which is the same in every attempt. With it, a service can drop a duplicate.
 
+        A step has one key, so make each request that needs one a step of its own.
+
         Raises:
             InvalidRequest: It is read outside a step.
         """
         if not (path := self._replay.scope.step):
             raise InvalidRequest(
-                "ctx.idempotency_key belongs to a step, so read it inside one, as in ctx.step('charge', lambda: "
-                "charge(order, ctx.idempotency_key)); for one key for the whole task, use ctx.task_id"
+                "ctx.idempotency_key belongs to a step, so read it inside one, as in "
+                "current_context().idempotency_key; for one key for the whole task, use ctx.task_id"
             )
         return digest([self._invocation.idempotency_key, path.rpartition(PART)[2]])
 
@@ -233,7 +235,7 @@ class Context(_TaskInfo):
 
         Examples:
             ```python
-            receipt = await ctx.step("charge", lambda: charge_card(order, ctx.idempotency_key))
+            receipt = await ctx.step("charge", charge_card, order)
             ```
         """
         options, name = (name, name.name) if isinstance(name, Step) else (None, check_name(name))

@@ -33,7 +33,6 @@ class SdkSettings:
     browser: BrowserSettings
     workspace: WorkspaceSettings
     sandbox: SandboxSettings
-    blob_bytes_max: int
     hash_seed: int
 
     @classmethod
@@ -49,7 +48,6 @@ class SdkSettings:
             browser=config.browser,
             workspace=config.workspace,
             sandbox=config.sandbox,
-            blob_bytes_max=config.blobs.user_bytes_max,
             hash_seed=config.tasks.hash_seed,
         )
 

@@ -110,7 +110,7 @@ class Runner:
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if loop.get_task_factory() is None:
             loop.set_task_factory(create_task)
-        replay = self._replay_type(runtime, invocation, self._resources.settings.blob_bytes_max)
+        replay = self._replay_type(runtime, invocation)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter
@@ -166,6 +166,7 @@ class Runner:
                 raise
             except (Exception, Throttled, Suspended, BaseExceptionGroup) as error:
                 replay.branches.raise_if_unwound()
+                await replay.drain()
                 causes = _leaves(error)
                 if all(isinstance(each, Throttled | QuotaTooSmall) for each in causes):
                     for cause in causes:

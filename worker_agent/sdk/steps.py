@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 from collections.abc import Awaitable, Callable
@@ -20,6 +21,8 @@ from worker_agent.sdk.llm.errors import ModelRefusal
 from worker_agent.sdk.outages import classify
 from worker_agent.sdk.replay.calls import Replay
 from worker_agent.sdk.replay.failures import is_replayed, restore_failure, store_failure
+from worker_agent.sdk.replay.waits import Pending
+from worker_agent.sdk.runtime import Now
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0
 
@@ -31,7 +34,8 @@ class Step:
     Args:
         name: The step's name.
         retries: How often to call the function again after an exception or a timeout, with backoff from 1 s.
-            A `PermanentError` is not retried.
+            A `PermanentError` is not retried. Once a step inside it has finished, only the task's retry, which
+            replays that step, calls it again.
         timeout_s: The limit of each call, in place of the task's. After the last one the step raises `StepTimeout`.
             An async function is cancelled. A plain one cannot be stopped, so it runs on and its result is ignored.
         at_most_once: Record the start first. If the step is cut off, a replay raises `OutcomeUnknown` instead of
@@ -90,25 +94,29 @@ async def run_step(replay: Replay, step: Step, function: Callable[[], Awaitable[
     if step.at_most_once:
         replay.remember(started, "", "effect")
         await replay.writer.flush()
-    for tries in range(1, step.retries + 2):
+    for tries in itertools.count(1):
+        timeout = _timeout(step) if step.timeout_s else None
         try:
-            return await (function() if step.timeout_s is None else _run_limited(replay, step, function))
+            return await (_run_limited(replay, step, function, timeout) if timeout else function())
         except Exception as error:
             replay.check()
-            is_timeout = isinstance(error, StepTimeout)
-            is_final = isinstance(error, PermanentError | InvalidRequest | Forbidden) and not is_timeout
-            if tries > step.retries or is_final or is_replayed(error) or isinstance(classify(error), ModelRefusal):
-                if is_timeout or step.at_most_once:
+            if tries > step.retries or work.has_effects or (error is not timeout and _is_final(error)):
+                if error is timeout or step.at_most_once:
                     replay.remember(started if step.at_most_once else timed_out, store_failure(error))
                     await replay.writer.flush()
                 raise
-        delay_ms = math.ceil(1000 * backoff_s(tries, BACKOFF_S * random.uniform(1, 1.25), BACKOFF_S_MAX))
         replay.retract_step()
-        await replay.wait("ctx.sleep", delay_ms.__add__)
-    raise AssertionError("the last try returns or raises")
+        scope.occurrences, scope.opaque_callers = {}, {}  # An inner step keeps its idempotency key.
+        delay_s = backoff_s(tries, BACKOFF_S * random.uniform(1, 1.25), BACKOFF_S_MAX)
+        await replay.waits.wait(Pending(work, await replay.request(Now()) + math.ceil(1000 * delay_s)))
 
 
-async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]]) -> Any:
+def _is_final(error: Exception) -> bool:
+    is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
+    return is_permanent or is_replayed(error) or isinstance(classify(error), ModelRefusal)
+
+
+async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]], timeout: Exception) -> Any:
     assert replay.work is not None
     assert step.timeout_s is not None
     replay.work.until_s = asyncio.get_running_loop().time() + step.timeout_s
@@ -121,7 +129,7 @@ async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaita
         await asyncio.wait([call])
         raise
     if call.cancel():
-        raise _timeout(step)
+        raise timeout
     return call.result()
 
 

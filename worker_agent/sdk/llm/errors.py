@@ -92,7 +92,8 @@ def transport_error(host: str, error: BaseException) -> ModelError:
     if is_sent(error) and any("Timeout" in name for name in names):  # It is paid for, so it must not go on for an hour.
         return ModelError(f"the request to the model endpoint at {host} failed: Request timed out")
     if isinstance(root, CoordinatorError) or _MISUSE.intersection(names):
-        return ModelError(f"the request to the model endpoint at {host} failed: {names[-1]}")
+        advice = "" if host else "; the base URL must begin with http:// or https://"
+        return ModelError(f"the request to the model endpoint at {host} failed: {names[-1]}{advice}")
     cause, advice = next((name for name in names if "Timeout" in name), names[-1]), "the base URL and the network"
     if isinstance(root, ssl.SSLError):
         cause = f"TLS: {getattr(root, 'verify_message', '') or getattr(root, 'reason', '') or root.strerror or cause}"

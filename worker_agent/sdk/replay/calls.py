@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
@@ -41,7 +40,6 @@ from worker_agent.sdk.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.replay.files import StepFiles
 from worker_agent.sdk.replay.identity import Identity, current_paths, digest, without_paths
 from worker_agent.sdk.replay.journal import NOTES, PART, Journal, Record, Role
-from worker_agent.sdk.replay.kept import KeptValues
 from worker_agent.sdk.replay.order import Order, settle
 from worker_agent.sdk.replay.output import Output, Position, to_ranges
 from worker_agent.sdk.replay.reads import Reads
@@ -87,7 +85,7 @@ def _now_ms() -> int:
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime, invocation: Invocation, blob_bytes_max: float = math.inf) -> None:
+    def __init__(self, runtime: Runtime, invocation: Invocation) -> None:
         self.changes = Changes()
         """What the handler has changed since its last commit point."""
         self.copies: dict[str, Any] = {}
@@ -103,7 +101,6 @@ class Replay:
             self.order.linger = partial(runtime.call, Linger())
         self.waits = Waits(self, runtime)
         self.files = StepFiles(self.fail)
-        self.kept = KeptValues(blob_bytes_max)
         self._output = Output()
         self.writer = Writer(runtime, self.journal, self._output, self.abort)
         self.commits_passed = 0
@@ -133,9 +130,7 @@ class Replay:
             (self._output.load if entry.kind in ("output", "retraction") else steps.append)(entry)
         self.journal.load(steps)
         for record in self.journal.unclaimed.values():
-            if record.kind == "step":
-                self.kept.add_step(record.value)
-            elif record.kind == "wake":
+            if record.kind == "wake":
                 self.waits.consumed |= dict.fromkeys(record.details[1:])
         self.order.load(self.journal.unclaimed.values(), self.journal.last_number)
         self._mute(self.is_behind)
@@ -280,6 +275,10 @@ class Replay:
 
     def out_of_time(self) -> tuple[float, str]:
         """Return how long the steps in flight may still take, and the name of one that must not start again."""
+        if self.waits.is_draining:
+            self.waits.steps.clear()
+            self.waits.note_change()
+            return 1, ""
         if missing := self.order.first_missing():
             self._pause(missing, self.order.difference())
             return 1, ""
@@ -356,6 +355,8 @@ class Replay:
                 call.is_ordered = False
             else:
                 await self.order.catch_up(f"ends step {call.name!r}")
+        if self.waits.is_draining:  # The handler has not seen it, and it has made up for no failure.
+            call.is_ordered, call.began = False, 0
         call.finished_ms = call.finished_ms or _now_ms()
         self.order.add(self.journal.add(call))
         await self.order.turn(call, write and write())
@@ -447,7 +448,11 @@ class Replay:
                 problem = f"the recorded result of step {record.name!r} does not fit its return type"
                 self.fail(NonDeterministic(f"{problem} ({first_problem(error)}); restore the type"))
 
-        return await self._call(call, execute, decode)
+        value = await self._call(call, execute, decode)
+        if identity.role == "effect" and (work := _work.get()):
+            for each in work.chain():
+                each.has_effects = True
+        return value
 
     @asynccontextmanager
     async def working(self, name: str, role: Role, is_node: bool = False) -> AsyncIterator[None]:
@@ -455,6 +460,8 @@ class Replay:
         if self.before_action and role in ("effect", "model"):
             await self.before_action()
         parent, writer = _work.get(), self.writer
+        if self.waits.is_draining:
+            await self.waits.wait(Pending(parent))
         self.waits.steps.add(work := Work(name, parent, role, may_repeat=role != "effect", is_node=is_node))
         self.waits.note_change()
         token = _work.set(work)
@@ -467,7 +474,7 @@ class Replay:
             yield
         finally:
             _work.reset(token)
-            self.waits.steps.remove(work)
+            self.waits.steps.discard(work)
             self.waits.note_change()
 
     @property
@@ -492,8 +499,11 @@ class Replay:
                     raise
                 self.check()
                 return value
-        except (Exception, Throttled):
-            if step.cached_calls:  # The attempt may end before their own write.
+        except (Exception, Throttled, asyncio.CancelledError) as error:
+            if call.role == "model":  # The handler may go on with another model's reply.
+                with self._enter(step):
+                    self.retract_step()
+            if step.cached_calls and not isinstance(error, asyncio.CancelledError):  # The attempt may end at once.
                 await self.writer.flush()
             raise
         finally:
@@ -501,7 +511,7 @@ class Replay:
 
     async def _stored(self, text: str) -> str:
         if is_large(text, ROW_INLINE_BYTES_MAX):
-            self.kept.add_step(text := await self._required(store_value(TaskBlobs(self._runtime), text)))
+            text = await self._required(store_value(TaskBlobs(self._runtime), text))
         return text
 
     def peek(self, identity: Identity) -> Record | None:
@@ -690,8 +700,6 @@ class Replay:
         """Make a commit point. It has a path if the handler has asked for it."""
         with self._enter(self._root):
             self.check()
-        self.kept.add_segment(self._reads.current, self.changes.writes)
-        self.kept.check()
         changes, journal = self.changes, self.journal
         record = Record("commit", path or f"/{journal.commits}", path and "ctx.commit", "effect", self.order.returned)
         record.value, record.is_ordered = json.dumps(outline(changes), separators=(",", ":")), True
@@ -718,12 +726,10 @@ class Replay:
             return
         for key in rest.writes:
             del self.changes.writes[key]
-        self.kept.add_segment(self._reads.current, self.changes.writes)
         self._start_segment(rest)
 
     def _start_segment(self, changes: Changes) -> None:
         self._reads.pass_commit(self.changes.writes)
-        self.kept.pass_commit()
         self.changes, self.commits_passed = changes, self.commits_passed + 1
         self._mute(self.is_behind)
 
@@ -737,6 +743,11 @@ class Replay:
                     self.fail(StaleRead(f"{problem}; read it again after the wait"))
                 await self.read_again(key)
         return bool(unverified)
+
+    async def drain(self) -> None:
+        """Let the steps in flight be recorded after the handler has raised, so that a retry does not repeat them."""
+        if not self._error and not self.order.is_replaying:
+            await self.waits.drain()
 
     async def finish(self) -> None:
         """Complete the journal after the handler has returned."""

@@ -53,6 +53,8 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
         args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
         function = function.func
     is_opaque = _hides_inputs(function)
+    if inspect.isfunction(function) and "<" in function.__qualname__:  # As in `lambda order=order: ...`.
+        args, kwargs = (*args, *(function.__defaults__ or ())), {**(function.__kwdefaults__ or {}), **kwargs}
 
     def hide(value: object) -> str:
         nonlocal is_opaque
@@ -110,9 +112,7 @@ def _functions(text: str) -> dict[tuple[str, int], list[Any]]:
 
 def _hides_inputs(function: Callable[..., Any]) -> bool:
     if inspect.isfunction(function):
-        # The defaults of a local function can capture variables too, and all lambdas have one name.
-        captures = "<locals>" in function.__qualname__ and (function.__defaults__ or function.__kwdefaults__)
-        return bool(function.__closure__ or captures or function.__name__ == "<lambda>")
+        return bool(function.__closure__ or function.__name__ == "<lambda>")
     if inspect.isbuiltin(function):
         return not isinstance(function.__self__, ModuleType | None)
     return not isinstance(function, type)

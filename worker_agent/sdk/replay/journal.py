@@ -163,7 +163,9 @@ class Journal:
         """Leave out the unsent reads and values inside a step that has finished, because no replay enters it."""
         if self.unsent:
             self.unsent = [
-                each for each in self.unsent if each.kind not in ("read", "value") or not each.path.startswith(path)
+                each
+                for each in self.unsent
+                if each.kind not in ("read", "value") or not each.path.startswith(f"{path}/")
             ]
 
     def to_entry(self, record: Record) -> JournalEntry:

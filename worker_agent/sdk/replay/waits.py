@@ -38,6 +38,8 @@ class Work:
     """Whether it may start again after the task's `timeout_s` has cut it off."""
     is_node: bool = False
     """Whether it may start again once it has called a model."""
+    has_effects: bool = False
+    """Whether a step inside it has finished."""
     until_s: float = 0
     """The end of its own timeout, on the loop's clock."""
 
@@ -76,6 +78,8 @@ class Waits:
         """The ids of the signals that the journal has."""
         self.steps: set[Work] = set()
         self.open_reads = 0
+        self.is_draining = False
+        """The handler has raised. No further step starts, and no wait ends."""
         self._replay = replay
         self._runtime = runtime
         self._pending: dict[Pending, None] = {}
@@ -136,6 +140,15 @@ class Waits:
         if self.consumed:
             await self._replay.request(DropSignals(list(self.consumed)[-2 * SIGNALS_MAX :]))
 
+    async def drain(self) -> None:
+        """Wait until no step is running."""
+        self.is_draining = True
+        if self._monitor:
+            self._monitor.cancel()
+        while self.running():
+            self._changed = asyncio.get_running_loop().create_future()
+            await self._changed
+
     def close(self) -> None:
         """Stop ending waits, because the handler has ended."""
         self._pending.clear()
@@ -162,7 +175,8 @@ class Waits:
             self.note_change()
 
     def _start_monitor(self) -> None:
-        self._monitor = self._monitor or asyncio.create_task(self._run(), context=Context())
+        if not self._monitor and not self.is_draining:
+            self._monitor = asyncio.create_task(self._run(), context=Context())
 
     def _live(self) -> list[Pending]:
         return [each for each in self._pending if not each.future.done()]

@@ -8,7 +8,6 @@ whatever an earlier task has left in it.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
@@ -141,13 +140,11 @@ class Blocks:
     async def _write(self, session: _Session, label: str) -> None:
         replay = self._replay
         if replay.is_behind and (recorded := await replay.recall(label)):  # This block was committed before a wait.
-            root, replaced_bytes = json.loads(recorded)
+            (root,) = recorded
         else:
             base, new = session.base, await session.finish()
             root = None if new is base else new.root
-            replaced_bytes = sum(pack.size_bytes for name, pack in base.packs.items() if name not in new.packs)
-            replay.copies[label] = json.dumps([root, replaced_bytes])
-        replay.kept.add_bytes(replaced_bytes)
+            replay.copies[label] = [root]
         if root is not None:
             add_write(replay.changes, WORKSPACE_KEY, root)
 

@@ -15,7 +15,7 @@ import pytest
 from redis import Redis
 
 from coordinator.api.records import Task
-from coordinator.client import ClusterClient, QuotaExceeded
+from coordinator.client import ClusterClient, QuotaExceeded, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import PoolSettings, SourceSettings
@@ -122,6 +122,11 @@ def servers(
 ) -> Iterator[dict[str, Broker]]:
     with running(RedisServer(redis_binary, tmp_path_factory.mktemp("redis"))) as redis:
         yield {"redis": redis, "rabbitmq": rabbitmq}
+
+
+def take_place(source: Source, user: str) -> TaskHandle[Any]:
+    """Add a task to the small pool. For a second, its owner may still count those of an earlier test on another."""
+    return wait_until(lambda: source.client.tasks.submit("scarce", user=user, delay_s=600), "the pool has room")
 
 
 @pytest.fixture(scope="module")
@@ -231,7 +236,7 @@ def test_a_full_pool_only_delays(source: Source) -> None:
     user, other = unique_name("user"), unique_name("user")
     source.client.quotas.set("user", user, limits={"submissions_per_min": 0.1, "submissions_burst": 4})
     beside = neighbours(source.client, user, SMALL_POOL_TASKS)  # Other owners would learn of them a second later.
-    holders = [source.client.tasks.submit("scarce", user=each, delay_s=600) for each in beside]
+    holders = [take_place(source, each) for each in beside]
     source.send(message(user, 1, task="scarce", arguments={}), message(user, 2))
     wait_until(lambda: "pool small is full" in source.problem(), "the status shows the delay")
     for number in range(5):  # Each is also a retry.
@@ -292,7 +297,7 @@ def test_a_redis_without_free_memory_is_drained(source: Source) -> None:
 def test_order_survives_a_change_of_owner_in_mid_stream(source: Source, fault: str) -> None:
     """A full pool holds the stream, so the owner has a full window of which it has accepted a part."""
     users, count = neighbours(source.client, "ann", 10 + SMALL_POOL_TASKS), 30
-    holders = [source.client.tasks.submit("scarce", user=users.pop(), delay_s=600) for _ in range(SMALL_POOL_TASKS)]
+    holders = [take_place(source, users.pop()) for _ in range(SMALL_POOL_TASKS)]
     turns = [[message(user, number) for user in users] for number in range(count)]
     turns.insert(3, [message(user, "gate", task="scarce", arguments={}) for user in users[1:]])
     source.send(*(each for turn in turns for each in turn))

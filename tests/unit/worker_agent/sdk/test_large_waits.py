@@ -1,9 +1,7 @@
 """Large values and blobs together with waits, messages and delayed children. `AppTester` replays after each wait."""
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -117,21 +115,3 @@ async def test_cancelling_a_parent_cancels_its_delayed_child_unless_it_is_detach
     assert tester.now() == now
     await tester.advance(120)
     assert tester.state["ann"] == {"detached": len(LARGE)}
-
-
-@pytest.mark.parametrize("is_rewritten", [False, True])
-async def test_a_loop_cannot_fill_its_user_with_replaced_values(is_rewritten: bool) -> None:
-    """Reading the same value again keeps nothing more."""
-    app = App()
-
-    @app.task
-    async def loop(ctx: Context) -> None:
-        for turn in range(5):
-            if not await ctx.state.get("large") or is_rewritten:
-                await ctx.state.put("large", str(turn) * (2 << 20))
-            await ctx.sleep(1)
-
-    with mock.patch("worker_agent.sdk.replay.kept.SHARE", 1024):
-        async with AppTester(app) as tester:
-            with pytest.raises(Exception, match="for its replays") if is_rewritten else nullcontext():
-                await tester.run("loop", user="ann")

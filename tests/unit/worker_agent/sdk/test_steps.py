@@ -85,6 +85,36 @@ def test_a_closures_identity_ignores_comments_and_layout(tmp_path: Path) -> None
     assert len(set(first)) == 3
 
 
+async def test_default_values_tell_concurrent_closures_apart() -> None:
+    async def handler(ctx: Context) -> Any:
+        return await asyncio.gather(*(ctx.step("up", lambda who=who: who.upper() + ctx.user) for who in "ab"))  # type: ignore[misc]
+
+    assert await run(serve(handler)) == ["Aann", "Bann"]
+
+
+async def test_steps_in_flight_outlast_a_failure_beside_them_and_do_not_make_it_final() -> None:
+    """One of them began after the failure, which had freed its place. No further one starts."""
+    started: list[str] = []
+
+    async def handler(ctx: Context) -> None:
+        async def work(name: str) -> None:
+            started.append(name)
+            if name == "flaky":
+                await asyncio.sleep(0)
+                crash_once(ctx)
+            await asyncio.sleep(0.01)
+
+        async def branch(name: str) -> None:
+            async with limit:
+                await ctx.step("work", work, name)
+
+        limit = asyncio.Semaphore(2)
+        await asyncio.gather(*map(branch, ["flaky", "beside", "after", "last"]))
+
+    await retried(serve(handler))
+    assert started == ["flaky", "beside", "after", "flaky", "last"]
+
+
 async def test_each_step_has_its_own_key_in_every_attempt() -> None:
     keys: list[str] = []
 
@@ -121,6 +151,20 @@ async def test_a_step_is_retried_with_backoff_and_the_same_key(error: type[Excep
     await run(tester)
     assert (keys, tester.output) == ([keys[0]] * calls, [calls])
     assert (tester.now() - start >= timedelta(seconds=3)) == (calls == 3)
+
+
+async def test_a_retry_does_not_repeat_a_step_inside() -> None:
+    charges: list[int] = []
+
+    async def handler(ctx: Context) -> None:
+        async def order() -> None:
+            await ctx.step("charge", charges.append, 1)
+            crash_once(ctx)
+
+        await ctx.step(Step("order", retries=2), order)
+
+    await retried(serve(handler))
+    assert charges == [1]
 
 
 @pytest.mark.parametrize("is_plain", [False, True])

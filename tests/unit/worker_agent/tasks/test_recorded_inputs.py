@@ -18,7 +18,7 @@ def test_the_record_is_a_bounded_prefix_of_the_reads_since_the_last_commit() -> 
     recorder.observe(Commit(Changes(), []), None)
     for value in (None, "1", "é" * (INPUT_BYTES_MAX // 2), "2"):
         recorder.observe(ReadState("key"), value)
-    assert list(decode_inputs(recorder.encode())["ReadState", "key"]) == [None, "1"]
+    assert list(decode_inputs(recorder.encode())["ReadState", "key", False]) == [None, "1"]
 
 
 @pytest.mark.parametrize("is_routed", [False, True])

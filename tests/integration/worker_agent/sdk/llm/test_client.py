@@ -280,6 +280,22 @@ async def test_a_broken_stream_is_charged_but_not_stored(tester: AppTester, prov
     assert (await ask(tester, task_id="t", stream=True, cache_ttl_s=600))["text"] == "HI"
 
 
+async def test_a_fallback_retracts_the_text_of_the_failed_call(provider: Provider) -> None:
+    fallback = App()
+
+    @fallback.task
+    async def talk() -> None:
+        try:
+            await current_context().llm.chat("hi", stream=True)
+        except ModelError:
+            await current_context().llm.chat("hi", stream=True, model="other")
+
+    provider.script.append(events({"content": "half"}, finish_reason=""))
+    async with connect(provider, fallback) as tester:
+        await tester.run("talk", user="ann")
+    assert "".join(tester.output) == "HI"
+
+
 async def test_broken_off_reasoning_is_charged(tester: AppTester, provider: Provider) -> None:
     provider.script.append(events({"reasoning_content": "word" * 100}, finish_reason=""))
     with pytest.raises(ModelError):

@@ -49,7 +49,7 @@ def test_every_request_is_served_by_one_end() -> None:
 async def test_a_call_keeps_its_wire_format_and_undecodable_text(peer: Peer) -> None:
     """State that is not UTF-8 travels as lone surrogates, which validation must not refuse."""
     reply = peer.channel.call(ReadState("key"), 7)
-    assert await peer.receive() == [0, "read_state", [7, "key"]]
+    assert await peer.receive() == [0, "read_state", [7, "key", False]]
     peer.send(0, "return", "\udcff")
     assert await reply == "\udcff"
 
@@ -63,7 +63,7 @@ async def test_an_invalid_call_is_refused(peer: Peer, method: str, arguments: li
     peer.send(0, method, arguments)
     assert (await peer.receive())[:2] == [0, "raise"]
     peer.send(1, "read_state", ["a"])
-    assert await peer.receive() == [1, "return", "ReadState(key='a')"]
+    assert await peer.receive() == [1, "return", "ReadState(key='a', is_fresh=False)"]
 
 
 @pytest.mark.parametrize(
