@@ -116,7 +116,7 @@ def _is_final(error: Exception) -> bool:
     return is_permanent or is_replayed(error) or isinstance(classify(error), ModelRefusal)
 
 
-async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]], timeout: Exception) -> Any:
+async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]], error: Exception) -> Any:
     assert replay.work is not None
     assert step.timeout_s is not None
     replay.work.until_s = asyncio.get_running_loop().time() + step.timeout_s
@@ -129,7 +129,7 @@ async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaita
         await asyncio.wait([call])
         raise
     if call.cancel():
-        raise timeout
+        raise error
     return call.result()
 
 
