@@ -253,7 +253,7 @@ class Context(_TaskInfo):
                 )
             return value
 
-        async with self._inbox.step() as run:
+        async with self._inbox.step(identity.role == "effect") as run:
             return await self._replay.step(identity, call, ResultType.of(function), may_change_files=True)
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:

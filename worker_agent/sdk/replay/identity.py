@@ -7,6 +7,7 @@ import hashlib
 import inspect
 import json
 import linecache
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -18,6 +19,8 @@ from coordinator.features.tasks.payloads import to_plain
 from worker_agent.sdk.replay.journal import Role
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
+_MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
+"""A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 """Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
 
@@ -68,7 +71,8 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
             return hide(value)
 
     inputs = [name, _name(function), [show(each) for each in args], {key: show(each) for key, each in kwargs.items()}]
-    return Identity(name, digest(inputs), is_opaque)
+    is_model = _MODEL_MODULES.fullmatch(getattr(function, "__module__", None) or "")
+    return Identity(name, digest(inputs), is_opaque, "model" if is_model else "effect")
 
 
 def _name(value: Any) -> str:

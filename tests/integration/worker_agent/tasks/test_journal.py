@@ -89,15 +89,15 @@ def test_a_caught_error_does_not_shift_later_steps(client: ClusterClient, effect
 
 
 @pytest.mark.behaviour
-def test_a_step_runs_again_on_erased_state(client: ClusterClient, effects: Effects) -> None:
-    """Neither the new history nor the output has the erased text."""
+def test_a_conflict_neither_repeats_a_step_nor_restores_deleted_state(client: ClusterClient, effects: Effects) -> None:
+    """The step would get other arguments, so the task fails."""
     client.state.put("erased", "history", b'["secret"]')
     handle = client.tasks.submit("remember", effects.arguments, user="erased")
     effects.wait_paused()
     client.state.delete("erased", "history")
     effects.resume()
-    assert handle.result(WAIT_S) == "[]"
-    assert (stored(client, "erased"), list(handle.stream(WAIT_S))) == ({"history": ["[]"]}, ["[]"])
+    assert handle.wait(WAIT_S).error.startswith("StaleRead: another writer changed state key 'history'")
+    assert not stored(client, "erased")
 
 
 @pytest.mark.behaviour
