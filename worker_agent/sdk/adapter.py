@@ -80,7 +80,7 @@ class Adapter:
         """
         ctx, logs = self.ctx, appends and (lambda result: _encode(appends(result)))
         if isinstance(name, Step):
-            name, body = name.name, partial(run_step, self._replay, name, body)
+            body, name = partial(run_step, self._replay, name, body), name.name
         identity = Identity(name, digest([name, place]), role=_ROLES[role])
         is_tool = role == "tool"
         async with ctx._inbox.uninterrupted() if is_tool else nullcontext(), ctx._inbox.step(is_tool or bool(appends)):
@@ -225,7 +225,8 @@ class LiveState:
 
     async def keys(self, prefix: str) -> Any:
         """Return the keys with a prefix, in order."""
-        return json.loads(await self._request(ReadKeys(prefix, is_fresh=True)) or "[]")
+        text: str | None = await self._request(ReadKeys(prefix, is_fresh=True))
+        return json.loads(text or "[]")
 
     async def page(self, key: str, start: int) -> tuple[LogPage[Any], int]:
         """Return some entries of a log, and where it ends."""

@@ -145,6 +145,9 @@ class Replay:
     def expire(self, entry: Entry, error: str = "") -> None:
         raise AssertionError("no request expires")
 
+    def resume(self, entry: Entry, version: str = "") -> None:
+        raise AssertionError("no request is paused")
+
     def park(self, entry: Entry) -> None:
         raise AssertionError("the owner never stalls")
 

@@ -131,7 +131,7 @@ class Journal:
                 ended.add(each.path)
         if not dropped:
             return
-        released, earliest = [], min(dropped)
+        released, earliest = list[int](), min(dropped)
         for each in records.values():
             if any(each.began >= first.get(step, math.inf) for step in ("", *_ancestors(each.path))):
                 (dropped if each.role in ("read", "time") else released).append(each.number)

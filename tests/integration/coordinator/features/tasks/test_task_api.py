@@ -129,7 +129,7 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
     assert cli(f"queues drop {dropped.id}") == "dropped 1 task"
     assert cli("queues replay --all --queue high") == "replayed 1 task"
     assert kept.result(WAIT_S) == "fixed"
-    assert "matched no dead letter" in cli(f"queues replay {kept.id}", 1)
+    assert "matched no task" in cli(f"queues replay {kept.id}", 1)
     with pytest.raises(errors.TaskNotFound):
         dropped.get()
 

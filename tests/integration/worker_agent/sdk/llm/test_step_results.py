@@ -145,9 +145,9 @@ async def test_a_clients_call_is_made_again_after_a_conflict(provider: Provider)
     @app.task
     async def chat(ctx: Context) -> None:
         messages: Any = [{"role": "user", "content": await ctx.state.get("text")}]
-        reply = await ctx.step("m", client.chat.completions.create, model="m", messages=messages)  # type: ignore[arg-type]
+        reply = await ctx.step("m", client.chat.completions.create, model="m", messages=messages)
         tester.state["ann"]["text"] = "new"
-        await ctx.state.put("text", reply.choices[0].message.content)  # type: ignore[attr-defined]
+        await ctx.state.put("text", reply.choices[0].message.content)
 
     async with openai.AsyncOpenAI(base_url=provider.url, api_key="k") as client, AppTester(app, replay=False) as tester:
         tester.state["ann"]["text"] = "old"
