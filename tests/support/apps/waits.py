@@ -1,6 +1,5 @@
 """Handlers that wait."""
 
-import asyncio
 import os
 from typing import Any
 
@@ -14,7 +13,7 @@ app.pool("default", slots=2)
 async def approve(ctx: Context) -> Any:
     ctx.log.warning("asking")
     await ctx.state.put("asked", await ctx.state.get("asked", 0) + 1)
-    answer, _ = await asyncio.gather(ctx.wait_for("approval"), ctx.sleep(0.05))
+    answer = await ctx.wait_for("approval")
     return [answer, await ctx.state.get("asked"), await ctx.state.get("stop")]
 
 
