@@ -88,7 +88,7 @@ class Shard:
             return items[0].value.decode() if items else None
 
         replay = Replay(
-            runtime := cast(Any, SimpleNamespace(call=call)), Invocation("t", 1, "turn", "ann", "{}", "t", {})
+            runtime := cast(Any, SimpleNamespace(call=call)), Invocation("t", 1, "turn", "ann", "{}", "t", {}), bool
         )
         result = await turn(State("ann", runtime, replay, 1 << 20))
         plain = [

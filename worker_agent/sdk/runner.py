@@ -110,7 +110,7 @@ class Runner:
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if loop.get_task_factory() is None:
             loop.set_task_factory(create_task)
-        replay = self._replay_type(runtime, invocation)
+        replay = self._replay_type(runtime, invocation, find_outage)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter

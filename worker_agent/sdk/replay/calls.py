@@ -32,7 +32,6 @@ from worker_agent.sdk.errors import (
 )
 from worker_agent.sdk.invoke import current_caller
 from worker_agent.sdk.logs import current_logs
-from worker_agent.sdk.outages import find_outage
 from worker_agent.sdk.payloads import ResultType, first_problem
 from worker_agent.sdk.replay.branches import Branches, started_tasks
 from worker_agent.sdk.replay.committed import Committed, outline
@@ -85,7 +84,7 @@ def _now_ms() -> int:
 class Replay:
     """The journal as one attempt sees it. Create it in the handler's asyncio task."""
 
-    def __init__(self, runtime: Runtime, invocation: Invocation) -> None:
+    def __init__(self, runtime: Runtime, invocation: Invocation, is_outage: Callable[[Exception], object]) -> None:
         self.changes = Changes()
         """What the handler has changed since its last commit point."""
         self.copies: dict[str, Any] = {}
@@ -107,6 +106,7 @@ class Replay:
         self.covers = 0
         """See `Adapter.covered`."""
         self._runtime = runtime
+        self._is_outage = is_outage
         _work.set(None)  # In AppTester, a child's task starts with its parent's variables.
         self._is_shared = invocation.is_shared
         self._admitted_items = self._lazy_chars = 0
@@ -494,7 +494,7 @@ class Replay:
                         value = await function()
                 except Exception as error:
                     self.check()
-                    if step.cached_calls and not find_outage(error):  # A reply may be the cause.
+                    if step.cached_calls and not self._is_outage(error):  # A reply may be the cause.
                         self.journal.revise(step.cached_calls, [])
                     raise
                 self.check()

@@ -11,17 +11,16 @@ from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import SIGNALS_MAX, WAITS_MAX
 from worker_agent.sdk.errors import Released, Suspended
-from worker_agent.sdk.replay.journal import Role
+from worker_agent.sdk.replay.branches import Branches
+from worker_agent.sdk.replay.journal import Journal, Role
 from worker_agent.sdk.replay.order import settle
-from worker_agent.sdk.runtime import Activity, DropSignals, Result, Runtime, Signal, Wait, Wakeup
-
-if TYPE_CHECKING:
-    from worker_agent.sdk.replay.calls import Replay
+from worker_agent.sdk.replay.writer import Writer
+from worker_agent.sdk.runtime import Activity, Changes, DropSignals, R, Request, Result, Runtime, Signal, Wait, Wakeup
 
 CHILD_DELAY_S = 0.05
 """A shorter wait for a child never starts the monitor."""
@@ -70,10 +69,25 @@ class Pending:
         return bool(self.work and (self.until_ms or self.work.parent))
 
 
+class Attempt(Protocol):
+    """What the waits need of `Replay`."""
+
+    branches: Branches
+    changes: Changes
+    journal: Journal
+    writer: Writer
+
+    async def request(self, request: Request[R]) -> R: ...
+    async def prepare_commit(self) -> bool: ...
+    async def commit(self) -> None: ...
+    async def prepare_suspension(self) -> None: ...
+    def unwind(self, error: BaseException) -> None: ...
+
+
 class Waits:
     """Runs the waits of one attempt."""
 
-    def __init__(self, replay: Replay, runtime: Runtime) -> None:
+    def __init__(self, replay: Attempt, runtime: Runtime) -> None:
         self.consumed: dict[str, None] = {}
         """The ids of the signals that the journal has."""
         self.steps: set[Work] = set()
