@@ -69,6 +69,8 @@ _BY_NAME["StoreFull"] = errors.Overloaded
 _BY_NAME["ExpressionError"] = errors.InvalidRequest
 _NEVER_CONNECTED = "failed to connect to all addresses"
 """gRPC's message when it had no connection, which means that nothing was sent."""
+_WRITE_FAILED = "Internal error from Core"
+"""gRPC's message when a write finds the stream broken before its status has arrived."""
 _TOO_LARGE = "larger than max"
 """gRPC's message when a request or response exceeds the size limit."""
 _OUT_OF_RANGE = "Value out of range: "
@@ -159,6 +161,8 @@ def _error_of_status(status: grpc.StatusCode, details: str, address: str) -> Coo
             return errors.Unreachable(f"cannot connect to {address}")
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.CANCELLED:
             return errors.OutcomeUnknown(f"the connection to {address} ended before the answer{suffix}")
+        case grpc.StatusCode.INTERNAL if _WRITE_FAILED in details:
+            return errors.OutcomeUnknown(f"the connection to {address} ended during a request")
         case _:
             return errors.IndefiniteError(f"{address} failed with {status.name}{suffix}")
 

@@ -72,6 +72,7 @@ async def stall(ctx: Context, then: str = "wait") -> None:
         for delay_s in (REPORT_INTERVAL_S, 0.01, 0.01, 0.01):  # The report's timer is on this loop, and fires first.
             await asyncio.sleep(delay_s)
         os._exit(1)
+    call.cancel()  # The attempt would let it finish.
     raise RuntimeError("failed during the call")
 
 

@@ -17,7 +17,7 @@ from typing import Any
 from langgraph.graph import StateGraph
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient, AsyncTaskHandle, TaskRequest, connect
-from worker_agent import App, Context
+from worker_agent import App, Context, Selected, Step
 from worker_agent.sdk.integrations.langgraph import durable
 from worker_agent.sdk.testing import AppTester
 from worker_agent.sdk.webhooks import StandardWebhooks, Submit, WebhookRequest
@@ -28,13 +28,14 @@ cluster: AsyncClusterClient
 ctx: Context
 handle: AsyncTaskHandle[str]
 users: list[str]
-city = draft = message = order = ""
+child_id = city = draft = message = order = text = url = ""
 
 @app.task
 async def chat(ctx: Context, message: str) -> str: return ""
 async def fetch_weather(city: str) -> str: return ""
-def charge_card(order: str, key: str) -> str: return ""
+def charge_card(order: str) -> str: return ""
 def send_email(draft: str) -> None: ...
+check_for_fraud = fetch = send_sms = charge_card
 
 answer = brief = check_in = research = speak = thank = transcribe = chat
 
