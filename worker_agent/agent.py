@@ -59,12 +59,13 @@ from worker_agent.blobs.service import BlobService
 from worker_agent.blobs.store import BlobRows
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
+from worker_agent.link.client import Links
 from worker_agent.process.confinement.plan import app_directory, plan_confinement
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.server import WorkerServer
+from worker_agent.server import LINK_METHODS, WorkerServer
 from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.session.driver import SessionDriver
@@ -214,6 +215,9 @@ class WorkerAgent:
         discovery = self._discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+        self._links = Links(credentials, LINK_METHODS)
+        stack.push_async_callback(self._links.close)
+        self._cluster.worker_connections.reroute = self._links.channel
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
@@ -239,10 +243,11 @@ class WorkerAgent:
         if credentials is None or credentials.identity.role is certificates.Role.WORKER:
             stack.push_async_callback(self._keys.stop)
             await self._keys.start()
-        grpc_bound = await self._server.start()
+        grpc_bound = await self._server.start(self._endpoints.get("peer"))
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         if not self._settings.stateless:
-            self._cluster.worker_connections.local = LocalWorker(self.grpc_address, self._server.local, self._state.ask)
+            self._cluster.worker_connections.local = LocalWorker(self.grpc_address, self._state.ask)
+            self._links.set_own(self.grpc_address, self._server.links)
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)
         stack.push_async_callback(self._quotas.close)
@@ -354,9 +359,8 @@ class WorkerAgent:
         )
         self._replication = Replication(
             node.id,
-            node.incarnation,
             self._config.name,
-            credentials,
+            self._links,
             on_connected=self._shards.on_connected,
             on_lost=self._shards.on_lost,
             on_message=self._shards.on_message,

@@ -1,10 +1,11 @@
-"""The worker's gRPC server: user state, replication, launch output, health checks and reflection.
+"""The worker's gRPC server and its peer port: user state, tasks, replication, health checks and reflection.
 
 The server binds its port exclusively, authorizes callers by the role in their certificate, and counts open calls.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any
@@ -22,9 +23,10 @@ from coordinator.api.v1 import (
     dispatch_pb2_grpc,
     launch_pb2,
     launch_pb2_grpc,
+    link_pb2,
+    link_pb2_grpc,
     quota_pb2,
     quota_pb2_grpc,
-    replication_pb2,
     replication_pb2_grpc,
     schedule_pb2,
     schedule_pb2_grpc,
@@ -38,23 +40,27 @@ from coordinator.api.v1 import (
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
-from coordinator.common.rpc.local import LocalServer
+from coordinator.common.runtime.endpoints import Endpoint
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
+from worker_agent.link.server import LinkServer
+from worker_agent.replication.transport import OPEN_METHOD
 from worker_agent.tasks.rpc.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
-LOCAL_METHODS = (
+LINK_METHODS = (
+    OPEN_METHOD,
     "/coordinator.api.v1.TaskService/SubmitTasks",
     "/coordinator.api.v1.TaskService/FollowTasks",
     "/coordinator.api.v1.TaskService/SignalTask",
     "/coordinator.api.v1.DispatchService/GetTaskStatuses",
+    "/coordinator.api.v1.DispatchService/Deliver",
     "/coordinator.api.v1.DispatchService/Attach",
 )
-"""What every task passes through. The worker calls these on itself without gRPC."""
+"""What every task passes through. Workers call these on their links."""
 
 
 class WorkerServer:
@@ -80,12 +86,13 @@ class WorkerServer:
         self._health = health.aio.HealthServicer()
         interceptors = (ErrorInterceptor(), guard.interceptor, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        self.local = LocalServer(lambda: credentials.loaded.pem[2] if credentials else b"")
+        self.links = LinkServer(credentials)
         self._services: list[grpc.GenericRpcHandler] = []
         self._authorization = guard.interceptor
         registrar = generic_handlers_only(self._server, self._services)
         state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
-        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, registrar)
+        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, generic_handlers_only(None, self._services))
+        link_pb2_grpc.add_LinkServiceServicer_to_server(self.links, registrar)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
@@ -97,7 +104,7 @@ class WorkerServer:
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
             state_pb2.DESCRIPTOR,
-            replication_pb2.DESCRIPTOR,
+            link_pb2.DESCRIPTOR,
             launch_pb2.DESCRIPTOR,
             task_pb2.DESCRIPTOR,
             dispatch_pb2.DESCRIPTOR,
@@ -115,10 +122,10 @@ class WorkerServer:
     @property
     def open_calls(self) -> int:
         """The number of open calls and streams."""
-        return self._calls.count + len(self.local.calls)
+        return self._calls.count + len(self.links.calls)
 
-    async def start(self) -> str:
-        """Start listening and return the bound address.
+    async def start(self, peer: Endpoint | None) -> str:
+        """Start listening, also on the peer port if there is one, and return the bound gRPC address.
 
         Raises InvalidRequest if the address is malformed, and CoordinatorError if it cannot be bound.
         """
@@ -130,7 +137,9 @@ class WorkerServer:
                 f"gRPC address {self._address} cannot be used; "
                 "free the port or configure another grpc_address or grpc_bind"
             )
-        await self.local.add(LOCAL_METHODS, self._services, self._authorization)
+        await self.links.add(LINK_METHODS, self._services, self._authorization)
+        if peer:
+            await self.links.start(peer)
         await self._server.start()
         await self._health.set("", health_pb2.HealthCheckResponse.SERVING)
         return join_address(host, bound_port)
@@ -141,8 +150,7 @@ class WorkerServer:
 
     async def stop(self) -> None:
         """Stop listening, and cancel the calls that outlast the grace period."""
-        await self._server.stop(STOP_GRACE_S)
-        await self.local.stop()
+        await asyncio.gather(self._server.stop(STOP_GRACE_S), self.links.stop(STOP_GRACE_S))
 
 
 class OpenCalls(aio.ServerInterceptor):

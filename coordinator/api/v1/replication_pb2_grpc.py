@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ReplicationServiceStub:
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards.
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
     """
 
     def __init__(self, channel):
@@ -37,17 +37,18 @@ class ReplicationServiceStub:
         """
         self.Open = channel.stream_stream(
                 '/coordinator.api.v1.ReplicationService/Open',
-                request_serializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.FromString,
+                request_serializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.FromString,
                 _registered_method=True)
 
 
 class ReplicationServiceServicer:
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards.
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
     """
 
     def Open(self, request_iterator, context):
-        """Carries a primary's requests and a backup's responses.
+        """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+        response accepts the stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -58,8 +59,8 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
             'Open': grpc.stream_stream_rpc_method_handler(
                     servicer.Open,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.SerializeToString,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -70,7 +71,7 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReplicationService:
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards.
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
     """
 
     @staticmethod
@@ -88,8 +89,8 @@ class ReplicationService:
             request_iterator,
             target,
             '/coordinator.api.v1.ReplicationService/Open',
-            coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_replication__pb2.ReplicationFrame.FromString,
+            coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_replication__pb2.ShardMessage.FromString,
             options,
             channel_credentials,
             insecure,

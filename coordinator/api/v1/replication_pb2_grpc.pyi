@@ -27,32 +27,38 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReplicationServiceStub:
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards."""
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ReplicationServiceAsyncStub: ...
-    Open: _grpc.StreamStreamMultiCallable[_replication_pb2.ReplicationFrame, _replication_pb2.ReplicationFrame]
-    """Carries a primary's requests and a backup's responses."""
+    Open: _grpc.StreamStreamMultiCallable[_replication_pb2.ShardMessage, _replication_pb2.ShardMessage]
+    """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+    response accepts the stream.
+    """
 
 @_typing.type_check_only
 class ReplicationServiceAsyncStub(ReplicationServiceStub):
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards."""
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Open: _aio.StreamStreamMultiCallable[_replication_pb2.ReplicationFrame, _replication_pb2.ReplicationFrame]  # type: ignore[assignment]
-    """Carries a primary's requests and a backup's responses."""
+    Open: _aio.StreamStreamMultiCallable[_replication_pb2.ShardMessage, _replication_pb2.ShardMessage]  # type: ignore[assignment]
+    """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+    response accepts the stream.
+    """
 
 class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every worker to the others. A primary opens one stream to each worker that replicates any of its shards."""
+    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
 
     @_abc_1.abstractmethod
     def Open(
         self,
-        request_iterator: _MaybeAsyncIterator[_replication_pb2.ReplicationFrame],
+        request_iterator: _MaybeAsyncIterator[_replication_pb2.ShardMessage],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_replication_pb2.ReplicationFrame], _abc.AsyncIterator[_replication_pb2.ReplicationFrame]]:
-        """Carries a primary's requests and a backup's responses."""
+    ) -> _typing.Union[_abc.Iterator[_replication_pb2.ShardMessage], _abc.AsyncIterator[_replication_pb2.ShardMessage]]:
+        """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+        response accepts the stream.
+        """
 
 def add_ReplicationServiceServicer_to_server(servicer: ReplicationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -306,12 +306,17 @@ class WorkerSettings:
     """Address of /health and /metrics, which are unauthenticated."""
     gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
     """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
+    peer_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address at which other workers reach a shard worker, for replication and tasks. Empty means the gRPC address, with
+    a port that is 50 higher if that is fixed."""
     grpc_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
     http_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from http_address."""
     gateway_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from gateway_address."""
+    peer_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from peer_address."""
     gateway_tls: bool = False
     """Serve the gateway over HTTPS with the worker's certificate."""
     gateway_origins: Annotated[tuple[str, ...], ORIGIN] = ()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import grpc
 from grpc import aio
@@ -26,7 +26,6 @@ from coordinator.api.v1 import (
 from coordinator.common.model.errors import Unreachable
 from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
 from coordinator.common.rpc.forks import check_not_forked
-from coordinator.common.rpc.local import LocalChannel, LocalServer
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
 from coordinator.common.runtime.background import BackgroundTasks
@@ -41,10 +40,9 @@ SHARD_METADATA = "coordinator-shard"
 
 
 class LocalWorker(NamedTuple):
-    """The worker that this process is. Its most frequent calls to itself bypass gRPC."""
+    """The worker that this process is. Its state operations on itself bypass gRPC."""
 
     address: str
-    server: LocalServer
     ask: Callable[[state_pb2.Operation, float, int, int], asyncio.Future[Any]]
     """Like `Pipeline.ask`."""
 
@@ -113,6 +111,8 @@ class WorkerLinks:
         self._role = role
         self.local: LocalWorker | None = None
         """Set by a worker, before its first call to itself."""
+        self.reroute: Callable[[str, aio.Channel], aio.Channel] = lambda _, channel: channel
+        """Returns the channel for the task calls to an address. A worker sends most of them over its own links."""
         self._links: dict[str, WorkerLink] = {}
         self._generation = 0
         self._retired: list[WorkerLink] = []
@@ -163,7 +163,7 @@ class WorkerLinks:
             channel = open_channel(address, channel_options(), self._credentials, self._role)
             stub = state_pb2_grpc.StateServiceStub(channel)
             local = self.local if self.local and self.local.address == address else None
-            direct = cast(aio.Channel, LocalChannel(local.server, channel)) if local else channel
+            direct = self.reroute(address, channel)
             link = self._links[address] = WorkerLink(
                 address,
                 channel,

@@ -14,6 +14,7 @@ from coordinator.common.config.addresses import LOOPBACK, is_loopback, is_wildca
 from coordinator.common.config.settings import AUTOMATIC_ADDRESS, MasterSettings, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 
+PEER_PORT_OFFSET = 50
 DEFAULT_ROUTE_PROBES = ("198.51.100.1:9", "[2001:db8::1]:9")
 """Addresses reserved for documentation, which only a default route matches."""
 
@@ -50,10 +51,16 @@ def check_master(master: MasterSettings, masters: Sequence[MasterSettings]) -> N
 
 
 def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, Endpoint]:
-    """Return the endpoints "grpc", "http" and, if the worker serves one, "gateway". Raises ConfigError."""
-    remote, endpoints, own_ip = _remote_addresses(masters, "grpc"), {}, ""
-    for kind in ("grpc", "http", *(["gateway"] if worker.app and worker.gateway_address else [])):
+    """Return the endpoints "grpc" and "http", and "gateway" and "peer" if it has them. Raises ConfigError."""
+    remote, endpoints, own_ip = _remote_addresses(masters, "grpc"), dict[str, Endpoint](), ""
+    kinds = ["gateway"] * bool(worker.app and worker.gateway_address) + ["peer"] * (not worker.stateless)
+    for kind in ("grpc", "http", *kinds):
         address, bind = getattr(worker, f"{kind}_address"), getattr(worker, f"{kind}_bind")
+        if not address:
+            grpc = endpoints["grpc"]
+            own = join_address(split_address(grpc.address)[0], split_address(bind)[1]) if bind else ""
+            endpoints[kind] = Endpoint(bind or _peer_address(grpc.bind), own or _peer_address(grpc.address))
+            continue
         if address == AUTOMATIC_ADDRESS and bind:
             address = bind
         if is_wildcard(address) or (address == AUTOMATIC_ADDRESS and not bind):
@@ -65,11 +72,18 @@ def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) 
         elif remote and not bind and (problem := _loopback_name_problem(f"worker.{kind}", address)):
             raise ConfigError([problem])
         # The other ports may stay on loopback, for a local Consul agent or proxy.
-        if remote and kind == "grpc" and is_loopback(address):
+        if remote and kind in ("grpc", "peer") and is_loopback(address):
             advice = f'"0.0.0.0:{split_address(address)[1]}" to detect this machine\'s address'
-            raise ConfigError([_loopback_problem("worker.grpc", address, remote[0], advice)])
+            raise ConfigError([_loopback_problem(f"worker.{kind}", address, remote[0], advice)])
         endpoints[kind] = Endpoint(bind or address, address)
     return endpoints
+
+
+def _peer_address(grpc_address: str) -> str:
+    host, port = split_address(grpc_address)
+    if port + PEER_PORT_OFFSET > 65_535:
+        raise ConfigError([f"no peer port fits {PEER_PORT_OFFSET} above {grpc_address}; set worker.peer_address"])
+    return join_address(host, port and port + PEER_PORT_OFFSET)
 
 
 def local_address(bound: str) -> str:

@@ -1,4 +1,4 @@
-"""Keep one gRPC stream to each shard worker, and carry a `Holder`'s frames over it."""
+"""Keep one stream to each shard worker, and carry a `Holder`'s frames over it."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import random
 from contextlib import suppress
 from typing import Any
 
-from coordinator.api.v1.dispatch_pb2 import InstanceHello
+from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceHello
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreachable
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
@@ -96,20 +95,18 @@ class Streams:
         """Run one connection, and raise the CoordinatorError that ends it."""
         link = await self._calls.connect(address, self._calls.clock(MAP_TIMEOUT_S))
         call, has_frame = link.dispatch.Attach(), PacedEvent()
-        link.streams += 1
         stream = self._holder.connect(has_frame.set)
         stream.wake_lazily = has_frame.set_soon
         reader = asyncio.create_task(self._read(call, stream, address, backoff))
         writer = asyncio.create_task(self._write(call, stream, has_frame))  # If it fails, the reader gets the status.
         try:
-            # A connection can break without either end noticing. Without attempts, gRPC's keepalive finds that.
+            # A connection can break without either end noticing. Without attempts, the link's pings find that.
             while not (await asyncio.wait([reader], timeout=self._lease_s / 2))[0]:
                 waited_s = stream.heartbeat_s - max(stream.answered_s, stream.first_unanswered_s)
                 if stream.heartbeat_s > stream.answered_s and waited_s > self._lease_s / 3:
                     raise TimedOut(f"{address} has not answered for {waited_s:.1f} s")
             reader.result()
         finally:
-            link.streams -= 1
             self._holder.disconnect(stream)
             if stream in self._attached:
                 self._attached.remove(stream)
@@ -133,12 +130,14 @@ class Streams:
             frame = self._holder.take_frame(stream)
 
     async def _read(self, call: Any, stream: Stream, address: str, backoff: Backoff) -> None:
-        with translate_rpc_errors(address):
-            async for frame in call:
-                if stream not in self._attached:
-                    self._attached.add(stream)
-                    self.detached_since_s = None
-                    backoff.reset()
-                self._holder.on_frame(stream, frame)
-                self.on_change()
+
+        def on_frame(frame: DispatcherFrame) -> None:
+            if stream not in self._attached:
+                self._attached.add(stream)
+                self.detached_since_s = None
+                backoff.reset()
+            self._holder.on_frame(stream, frame)
+            self.on_change()
+
+        await call.deliver(on_frame)
         raise Unreachable(f"{address} closed the stream")

@@ -80,23 +80,24 @@ class HandlerCache:
         return wrapped
 
 
-def generic_handlers_only(server: aio.Server, added: list[grpc.GenericRpcHandler] | None = None) -> aio.Server:
+def generic_handlers_only(server: aio.Server | None, added: list[grpc.GenericRpcHandler] | None = None) -> aio.Server:
     """Return a proxy that makes the generated `add_..._to_server` functions add only generic handlers.
 
     They normally also add a "registered" handler per method. On every call, grpc then adds and removes a callback on
     one future per registered method (grpcio 1.85, `AioServer._server_main_loop`). With 30 methods, that was 6% of the
-    cost of a commit. The handlers are also appended to `added`.
+    cost of a commit. The handlers are also appended to `added`, and without a server only to that.
     """
     return cast("aio.Server", _GenericHandlersOnly(server, [] if added is None else added))
 
 
 class _GenericHandlersOnly:
-    def __init__(self, server: aio.Server, added: list[grpc.GenericRpcHandler]) -> None:
+    def __init__(self, server: aio.Server | None, added: list[grpc.GenericRpcHandler]) -> None:
         self._server = server
         self._added = added
 
     def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
-        self._server.add_generic_rpc_handlers(handlers)
+        if self._server:
+            self._server.add_generic_rpc_handlers(handlers)
         self._added += handlers
 
     def add_registered_method_handlers(self, service: str, handlers: object) -> None:

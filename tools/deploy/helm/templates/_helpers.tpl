@@ -70,6 +70,7 @@ readinessProbe: {httpGet: {path: {{ . }}, port: http}, periodSeconds: 2, timeout
 command: [worker-agent]
 ports:
   - {name: grpc, containerPort: 7301}
+  - {name: peer, containerPort: 7351}
   - {name: http, containerPort: 7401}
   - {name: gateway, containerPort: 7501}
 {{ include "fleet.probes" "/health/ready" }}

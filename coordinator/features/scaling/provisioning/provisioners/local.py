@@ -87,7 +87,7 @@ class LocalProvisioner:
     def _free_ports(self) -> dict[str, str]:
         """Override the fixed ports in [worker], which instances on one machine cannot share."""
         overrides = {}
-        for name in ("grpc_address", "http_address", "gateway_address", "grpc_bind", "http_bind", "gateway_bind"):
+        for name in [f"{kind}_{end}" for end in ("address", "bind") for kind in ("grpc", "http", "gateway", "peer")]:
             host, _, port = getattr(self._scope.config.worker, name).rpartition(":")
             if host and int(port):
                 overrides[f"CLUSTER__WORKER__{name.upper()}"] = f"{host}:0"
