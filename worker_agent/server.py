@@ -91,7 +91,9 @@ class WorkerServer:
         self._authorization = guard.interceptor
         registrar = generic_handlers_only(self._server, self._services)
         state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
-        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, generic_handlers_only(None, self._services))
+        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
+            replication, generic_handlers_only(None, self._services)
+        )
         link_pb2_grpc.add_LinkServiceServicer_to_server(self.links, registrar)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)

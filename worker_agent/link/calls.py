@@ -233,7 +233,7 @@ class Link(FrameProtocol):
                     raise ValueError("a message is too large")
                 if kind == PIECE:
                     continue
-                kind, data, self._pieces = MESSAGE, bytes(self._pieces), bytearray()  # noqa: PLW2901
+                kind, data, self._pieces = MESSAGE, bytes(self._pieces), bytearray()
             if kind == OPEN:
                 self.on_open(number, data)
             elif (call := self.calls.get(number)) is None:

@@ -166,7 +166,9 @@ class Links:
 def _time_out(call: Call) -> None:
     name = call.link.name
     is_sent = call.link.transport is not None
-    call.cancel(TimedOut(f"{name} did not answer within the deadline") if is_sent else Unreachable(f"no link to {name}"))
+    call.cancel(
+        TimedOut(f"{name} did not answer within the deadline") if is_sent else Unreachable(f"no link to {name}")
+    )
 
 
 class _Channel:

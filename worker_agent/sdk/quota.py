@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage

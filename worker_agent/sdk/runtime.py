@@ -10,6 +10,8 @@ from collections.abc import Awaitable
 from dataclasses import dataclass, field
 from typing import Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
 
+import msgspec
+
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model import Priority
 from coordinator.features.tasks.model_calls import ModelCall
@@ -21,8 +23,8 @@ Response = NewType("Response", object)
 """A result that mypy has checked against its request. Only `Request.respond` creates one."""
 
 
-class Request(Generic[R]):
-    """A call whose result has type R. Subclasses are frozen dataclasses of values that have a JSON form."""
+class Request(msgspec.Struct, Generic[R], frozen=True, array_like=True, tag=True):
+    """A call whose result has type R. Its fields have types that msgspec can validate."""
 
     def respond(self, result: R) -> Response:
         """Return `result` unchanged. This lets mypy check each case of a `match` against its own result type."""
@@ -117,7 +119,6 @@ class Changes:
         return not (self.writes or self.logs or self.taken or self.schedules or self.children)
 
 
-@dataclass(frozen=True)
 class ReadState(Request[str | None]):
     """Return the committed value of one of the user's keys, which may be a reference (values.py)."""
 
@@ -126,7 +127,6 @@ class ReadState(Request[str | None]):
     """Read it anew, and do not let later reads or the commit depend on the answer."""
 
 
-@dataclass(frozen=True)
 class ReadLog(Request[str | None]):
     """Return a page of a committed log as JSON: [first, end, start, entries]. See LogRange and LogPage in state.proto.
 
@@ -141,7 +141,6 @@ class ReadLog(Request[str | None]):
     is_fresh: bool = False
 
 
-@dataclass(frozen=True)
 class ReadKeys(Request[str | None]):
     """Return the user's committed keys with a prefix, as a JSON array."""
 
@@ -149,14 +148,12 @@ class ReadKeys(Request[str | None]):
     is_fresh: bool = False
 
 
-@dataclass(frozen=True)
 class CacheVersion(Request[tuple[int | None, CacheTuning]]):
     """See `Versions.cache_version`."""
 
     key: str
 
 
-@dataclass(frozen=True)
 class CacheInvalidate(Request[tuple[int, CacheTuning]]):
     """See `Versions.cache_invalidate`."""
 
@@ -168,8 +165,7 @@ EntryKind: TypeAlias = Literal[
 ]
 
 
-@dataclass(frozen=True)
-class JournalEntry:
+class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     """One row of a task's journal. Output and retraction entries share one numbering, which starts at 1."""
 
     kind: EntryKind
@@ -183,7 +179,6 @@ class JournalEntry:
     finished_unix_ms: int = 0
 
 
-@dataclass(frozen=True)
 class ReadJournal(Request[tuple[list[JournalEntry], str]]):
     """Return a page of the entries of earlier attempts, and the next cursor. The first and the last cursor are "".
 
@@ -193,7 +188,6 @@ class ReadJournal(Request[tuple[list[JournalEntry], str]]):
     cursor: str
 
 
-@dataclass(frozen=True)
 class Append(Request[int | None]):
     """Append entries atomically, in call order. Wait until they are durable, unless all are output or retractions.
 
@@ -205,13 +199,12 @@ class Append(Request[int | None]):
     """Return None at once, without suspending the caller, and raise nothing."""
     is_progress: bool = False
     """Whether an entry is a finished step, from which `timeout_s` and `attempts_max` count again."""
-    logs: dict[str, list[str]] = field(default_factory=dict)
+    logs: dict[str, list[str]] = msgspec.field(default_factory=dict)
     """What to append to the user's logs in the same write."""
-    values: dict[str, str | None] = field(default_factory=dict)
+    values: dict[str, str | None] = msgspec.field(default_factory=dict)
     """What to put or delete in it, as in `Changes.writes`."""
 
 
-@dataclass(frozen=True)
 class StartStep(Request[int]):
     """Return `Now` if a step's function may run, or 0 if the worker is stopping. Raises TaskCancelled."""
 
@@ -219,17 +212,14 @@ class StartStep(Request[int]):
     """As in `Changes`. Without it, a task that cannot commit because its user is full ends here."""
 
 
-@dataclass(frozen=True)
 class Linger(Request[None]):
     """Return when a blocked replay should give up. Until then it holds no slot, and makes way for any other task."""
 
 
-@dataclass(frozen=True)
 class Now(Request[int]):
     """Return the cluster's time, in Unix milliseconds."""
 
 
-@dataclass(frozen=True)
 class Commit(Request[None]):
     """Append entries. Commit changes atomically with the last one, and forget what has been read."""
 
@@ -237,7 +227,6 @@ class Commit(Request[None]):
     entries: list[JournalEntry]
 
 
-@dataclass(frozen=True)
 class ForgetReads(Request[None]):
     """Make later reads see current state. A commit still requires the version that was read first."""
 
@@ -272,7 +261,6 @@ class Wakeup:
     """The handler should raise Suspended. The task then runs again when the wait's condition holds."""
 
 
-@dataclass(frozen=True)
 class Wait(Request[Wakeup]):
     """Wait for a time, a signal or the advice to suspend. It replaces the previous wait, and may be cancelled."""
 
@@ -286,14 +274,12 @@ class Wait(Request[Wakeup]):
     """When the latest wait for a time or a signal began."""
 
 
-@dataclass(frozen=True)
 class DropSignals(Request[None]):
     """Discard pending signals that the journal has consumed."""
 
     ids: list[str]
 
 
-@dataclass(frozen=True)
 class SendSignal(Request[None]):
     """Send a signal to a task. Its id must be the same in every attempt."""
 
@@ -301,7 +287,6 @@ class SendSignal(Request[None]):
     signal: Signal
 
 
-@dataclass(frozen=True)
 class ReserveTokens(Request[tuple[str, float, str]]):
     """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
 
@@ -319,7 +304,6 @@ class ReserveTokens(Request[tuple[str, float, str]]):
     """The call has been made already, so no limit refuses it."""
 
 
-@dataclass(frozen=True)
 class ReportUsage(Request[None]):
     """Replace the `usage` of an open reservation."""
 
@@ -327,7 +311,6 @@ class ReportUsage(Request[None]):
     usage: Usage
 
 
-@dataclass(frozen=True)
 class SettleTokens(Request[None]):
     """Close a reservation and charge what was used, even in a stopped attempt. Without an id, only record."""
 
@@ -336,33 +319,28 @@ class SettleTokens(Request[None]):
     record: ModelCall | None
 
 
-@dataclass(frozen=True)
 class Submit(Request[str]):
     """Submit a child task and return its id."""
 
     submission: Submission
 
 
-@dataclass(frozen=True)
 class CheckSubmission(Request[str]):
     """Raise the error that would refuse a child task, or return the id that it would get. Nothing is queued."""
 
     submission: Submission
 
 
-@dataclass(frozen=True)
 class ListSchedules(Request[str]):
     """Return the `runs_per_minute` of the user's committed schedules by name, as a JSON object."""
 
 
-@dataclass(frozen=True)
 class Result(Request[tuple[str, str]]):
     """Wait for a task. Return its result, which may be a reference, and its user."""
 
     task_id: str
 
 
-@dataclass(frozen=True)
 class TakePending(Request[list[tuple[str, str]]]):
     """Reserve queued messages, and return the id and arguments of each. See TakeRequest in dispatch.proto."""
 
@@ -371,7 +349,6 @@ class TakePending(Request[list[tuple[str, str]]]):
     known_ids: list[str]
 
 
-@dataclass(frozen=True)
 class StopForMessage(Request[None]):
     """End the attempt as interrupted. The task starts again at once, or `steps_aside` to the end of its line."""
 
@@ -379,7 +356,6 @@ class StopForMessage(Request[None]):
     steps_aside: bool
 
 
-@dataclass(frozen=True)
 class OpenBlob(Request[tuple[str, bool]]):
     """See `BlobStore.open` and `TaskBlobs`. In all blob requests, a `user` of None is the task's own."""
 
@@ -389,7 +365,6 @@ class OpenBlob(Request[tuple[str, bool]]):
     generation: int | None
 
 
-@dataclass(frozen=True)
 class WriteBlobPart(Request[None]):
     """Store a compressed part, given as base64."""
 
@@ -399,7 +374,6 @@ class WriteBlobPart(Request[None]):
     data: str
 
 
-@dataclass(frozen=True)
 class FinishBlob(Request[None]):
     """Complete an upload. See FinishBlobRequest in blob.proto."""
 
@@ -409,7 +383,6 @@ class FinishBlob(Request[None]):
     links: list[str]
 
 
-@dataclass(frozen=True)
 class ReadBlobPart(Request[str]):
     """Return a compressed part as base64."""
 
@@ -418,7 +391,6 @@ class ReadBlobPart(Request[str]):
     index: int
 
 
-@dataclass(frozen=True)
 class ListBlobs(Request[tuple[dict[str, int], str]]):
     """Return a page of committed names with their sizes, and the first name of the next page or ""."""
 
@@ -427,7 +399,6 @@ class ListBlobs(Request[tuple[dict[str, int], str]]):
     from_name: str
 
 
-@dataclass(frozen=True)
 class StartSandbox(Request[dict[str, str]]):
     """Start the attempt's sandbox on a workspace, and return the environment of its programs. Raises ConfigError."""
 
@@ -436,19 +407,16 @@ class StartSandbox(Request[dict[str, str]]):
     files_max: int
 
 
-@dataclass(frozen=True)
 class FreezeSandbox(Request[None]):
     """Freeze or thaw the sandbox's programs."""
 
     is_frozen: bool
 
 
-@dataclass(frozen=True)
 class StopSandbox(Request[str]):
     """Kill the sandbox's programs, even in a stopped attempt. Return why they were killed earlier, or ""."""
 
 
-@dataclass(frozen=True)
 class UseNetwork(Request[None]):
     """Count traffic of a proxy, and wait until the user is within the rate."""
 

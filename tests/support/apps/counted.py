@@ -13,9 +13,9 @@ _requests = Counter[str]()
 _call = Channel.call
 
 
-def _counted_call(channel: Channel, request: Any, *prefix: int, **options: Any) -> Any:
+def _counted_call(channel: Channel, request: Any, key: int, **options: Any) -> Any:
     _requests[type(request).__name__] += 1
-    return _call(channel, request, *prefix, **options)
+    return _call(channel, request, key, **options)
 
 
 Channel.call = _counted_call  # type: ignore[assignment]

@@ -10,6 +10,8 @@ import json
 from collections import defaultdict, deque
 from typing import Any
 
+from msgspec.structs import astuple
+
 from worker_agent.sdk.runtime import (
     Append,
     CheckSubmission,
@@ -29,11 +31,11 @@ _READS = (ReadState, ReadLog, ReadKeys, ListSchedules, ListBlobs)
 RECORDED = (*_READS, Submit, CheckSubmission)
 
 
-def question(request: object) -> tuple[Any, ...]:
+def question(request: Any) -> tuple[Any, ...]:
     """Return what identifies a request of a `RECORDED` type in a replay."""
     if isinstance(request, Submit | CheckSubmission):
         return type(request).__name__, request.submission.name, request.submission.idempotency_key
-    return type(request).__name__, *vars(request).values()
+    return type(request).__name__, *astuple(request)
 
 
 class InputRecorder:

@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, NamedTuple, TypeAlias, assert_never
 
+from msgspec.structs import asdict
+
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReport, AttemptRequest, AttemptResult, AttemptWrite
 from coordinator.api.v1.journal_pb2 import Interruption
@@ -42,7 +44,6 @@ from worker_agent.sdk.runtime import (
     ForgetReads,
     FreezeSandbox,
     Invocation,
-    JournalEntry,
     Linger,
     ListBlobs,
     ListSchedules,
@@ -74,7 +75,7 @@ from worker_agent.sdk.runtime import (
 from worker_agent.sdk.workspace.serving import AttemptSandbox
 from worker_agent.tasks.executor.blobs import AttemptBlobs, Stored
 from worker_agent.tasks.executor.cache_versions import CacheVersions
-from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.channel import ChannelClosed, resolved
 from worker_agent.tasks.executor.commands import AnnounceMessage
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.lines import LineLimiter
@@ -135,7 +136,7 @@ class Attempt:
         self._inputs = InputRecorder()
         self._limit = TimeLimit(assignment, services.clock, self._time_out)
         self.pause = Pause(services.clock, self._on_pause)
-        self._calls: set[asyncio.Task[Any]] = set()
+        self._calls: set[asyncio.Future[Any]] = set()
         self._report = AttemptReport()
         self._progress_due_s = services.clock.monotonic() + PROGRESS_REPORT_S
         self._awaited_children = 0
@@ -324,7 +325,8 @@ class Attempt:
             if self._sandbox:
                 self._sandbox.end()
         self._is_interruptible = False
-        result = AttemptResult(**{name: value for name, value in vars(handled).items() if name != "started_s"})
+        del (fields := asdict(handled))["started_s"]
+        result = AttemptResult(**fields)
         result.is_child_late = self.link.has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
         return result, changes if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED else None
 
@@ -372,11 +374,34 @@ class Attempt:
 
     # Requests from the handler. See sdk/runtime.py for their meaning.
 
-    def append_lazily(self, entries: list[JournalEntry]) -> None:
-        """Serve a lazy `Append`. The handler's next other one waits if too much is unstored."""
+    def serve_at_once(self, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        """Start to serve a request of every step, without an asyncio task. Return None to leave it to `serve`."""
         if self._stopped is None and not self._has_ended:
-            self.link.append(Append(entries, is_lazy=True))
-            self._note_progress()
+            if isinstance(request, Append):
+                self._note_progress()
+                self._inputs.observe(request, None)
+                return self._append(request)
+            if isinstance(request, StartStep) and (now_ms := self._start_ms()):
+                self._note_progress()
+                return resolved(now_ms)
+        return None
+
+    def _append(self, request: Append) -> asyncio.Future[Any]:
+        if request.is_progress:
+            self._limit.update(self.pause.is_idle, renews=True)
+        if request.is_lazy:
+            self.link.append(request)
+            return resolved(None)
+        if (stored := self.link.append(request, self._start_ms)) is None:
+            return resolved(self._start_ms())
+        self._calls.add(stored)
+        stored.add_done_callback(self._calls.discard)
+        return stored
+
+    def _start_ms(self) -> int | None:
+        """Return the time if a step may start without any question to the owner."""
+        may_start = not self._may_be_full and self._stopped is None and not self.pause.must_leave
+        return self._clock.wall_ms() if may_start and self.link.is_confirmed else None
 
     async def serve(self, request: RuntimeRequest) -> Response:
         """Serve a request in the current task, which is cancelled if the attempt ends first."""
@@ -424,12 +449,7 @@ class Attempt:
             case CacheInvalidate(key):
                 return request.respond((await cache.invalidate(key, self._assignment, self.grant), cache.tuning))
             case Append():
-                if request.is_progress:
-                    self._limit.update(self.pause.is_idle, renews=True)
-                if stored := link.append(request):
-                    await stored
-                may_start = link.is_confirmed and not self._may_be_full and self._stopped is None
-                return request.respond(self._clock.wall_ms() if may_start and not self.pause.must_leave else None)
+                return request.respond(await self._append(request))
             case StartStep(frees_space):
                 if not frees_space:
                     await self._check_room()

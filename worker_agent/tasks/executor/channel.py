@@ -1,13 +1,12 @@
 """Two-way calls between the executor and a handler process.
 
-A frame is a 4-byte length and a JSON array of the messages from one event-loop turn. A message is
-[number, method, arguments] for a call, [number, "return", value] or [number, "raise", [type, message]] for its reply.
-[number, "interrupt", null] cancels a call, which still gets a reply. [null, "note", arguments] gets none, and costs
-no asyncio task.
+The frames are those of link/frames.py. A message is [kind, call number, key, is_json, body]. The body of a call is a
+`Request`, and its key is the number of the attempt that it concerns. An interruption cancels a call, which still gets a
+reply. A note gets none.
 
-A call is a `Request`. Its method is the class name in snake case, and its arguments are the fields in order. Both ends
-validate what they receive against the declared types, so a message can only create a request from the receiver's list.
-After an upgrade in place, a running worker starts handler processes from the new code, so keep the format compatible.
+Both ends validate what they receive against the declared types, so a message can only create a request from the
+receiver's list. After an upgrade in place, a running worker starts handler processes from the new code, so keep the
+format compatible.
 """
 
 from __future__ import annotations
@@ -16,24 +15,23 @@ import asyncio
 import contextlib
 import itertools
 import json
-import re
-from collections.abc import Awaitable, Callable
-from functools import cache
-from typing import Any, Generic, TypeVar, get_args
+from collections.abc import Callable, Coroutine
+from functools import cache, partial
+from typing import Any, get_args
 
-from pydantic import TypeAdapter
-from pydantic_core import ArgsKwargs
+import msgspec
 
 from coordinator.common.model import errors
-from coordinator.features.tasks.model import BATCH_BYTES, ERROR_CHARS_MAX
+from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from worker_agent.link.frames import FrameProtocol
 from worker_agent.sdk.runtime import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token.
-The first frame that it receives is not JSON but a `Snapshot.content`, and tells it to import the app."""
+The first frame that it receives is a `Snapshot.content`, and tells it to import the app."""
 FRAME_BYTES_MAX = 64 << 20
 
-Q = TypeVar("Q")
+CALL, NOTE, RETURN, RAISE, INTERRUPT = range(5)
 
 _ERRORS = {
     name: kind
@@ -42,172 +40,196 @@ _ERRORS = {
 }
 
 
-def _as_object(value: Any) -> dict[str, Any]:
-    if not hasattr(value, "__dataclass_fields__"):
-        raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
-    return {name: getattr(value, name) for name in value.__dataclass_fields__}
+def _as_builtin(value: object) -> object:
+    """Reduce a subclass, such as NumPy's float, to its built-in type."""
+    if isinstance(value, str):
+        return "".join([value, ""])
+    if isinstance(value, int | float):
+        return float(value) if isinstance(value, float) else int(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
-_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=_as_object).encode
+_encode = msgspec.msgpack.Encoder(enc_hook=_as_builtin).encode
+_decode_frame = msgspec.msgpack.Decoder(list[tuple[int, int, int, bool, bytes]]).decode
 
 
 @cache
-def _method(kind: type) -> str:
-    return re.sub(r"\B(?=[A-Z])", "_", kind.__name__).lower()
+def _decoder(kind: Any) -> Callable[[bytes, bool], Any]:
+    """Return a function that decodes a body as a type, or raises ValueError."""
+    decode = msgspec.msgpack.Decoder(kind, strict=False).decode
+    return lambda body, is_json: msgspec.convert(json.loads(body), kind, strict=False) if is_json else decode(body)
 
 
 @cache
-def _result_validator(kind: Any) -> Callable[[object], Any]:
-    (result_type,) = get_args(kind.__orig_bases__[0])
-    return TypeAdapter(result_type).validator.validate_python
-
-
-class RequestDecoder(Generic[Q]):
-    """Turns incoming calls into the requests that one end serves."""
-
-    def __init__(self, union: object) -> None:
-        """Accept the members of `union`, which must be Q."""
-        self._validators = {_method(kind): TypeAdapter(kind).validator for kind in get_args(union)}
-
-    def decode(self, method: str, arguments: list[object]) -> Q:
-        """Return the request of a call. Raises ValueError for an unknown method or invalid arguments."""
-        if method not in self._validators:
-            raise ValueError(f"unknown method {method!r}; restart the worker if its code was upgraded")
-        request: Q = self._validators[method].validate_python(ArgsKwargs(tuple(arguments)))
-        return request
+def _result_decoder(kind: Any) -> Callable[[bytes, bool], Any]:
+    return _decoder(get_args(kind.__orig_bases__[0])[0])
 
 
 class ChannelClosed(Exception):
     """The other process has exited or closed the connection."""
 
 
-class Channel:
-    """One end of the connection. Each incoming call runs `serve(method, arguments)` in its own task, in order."""
+class Channel(FrameProtocol):
+    """One end of the connection. Calls are served in the order of their arrival.
+
+    Args:
+        requests: The union of the requests that this end serves.
+        serve: Runs in an asyncio task of its own. It gets a call's key and its request.
+        serve_at_once: Tried first. It returns a future for the result, or None to leave the call to `serve`.
+        is_strict: Whether to refuse requests with lone surrogates or huge integers, which only JSON can carry.
+    """
 
     def __init__(
         self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        serve: Callable[[str, list[Any]], Awaitable[Response]],
-        take_note: Callable[..., None] | None = None,
+        requests: object,
+        serve: Callable[[int, Any], Coroutine[Any, Any, Response]],
+        serve_at_once: Callable[[int, Any], asyncio.Future[Any] | None] = lambda key, request: None,
+        *,
+        is_strict: bool = False,
     ) -> None:
-        self._reader = reader
-        self._writer = writer
+        super().__init__(FRAME_BYTES_MAX)
+        self.closed: asyncio.Future[None] = self.loop.create_future()
+        self._decode_request = _decoder(requests)
         self._serve = serve
-        self._take_note = take_note
-        self._loop = asyncio.get_running_loop()
-        self._done: asyncio.Future[Any] = self._loop.create_future()
-        self._done.set_result(None)
+        self._serve_at_once = serve_at_once
+        self._is_strict = is_strict
+        self._done = resolved(None)
         self._numbers = itertools.count()
         self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
-        self._serving: dict[int, asyncio.Task[None]] = {}
-        self._running: asyncio.Task[Any] | None = None
-        self._unsent: list[str] = []
-        self._unsent_bytes = 0
+        self._serving: dict[int, asyncio.Future[Any]] = {}
+        self._unstarted = 0
+        """Tasks that have not run yet. No call may overtake them."""
+        self._owner: asyncio.Task[Any] | None = None
 
-    @property
-    def is_closed(self) -> bool:
-        """Whether the connection has ended."""
-        return self._writer.is_closing()
-
-    def call(self, request: Request[R], *prefix: int, is_interruptible: bool = False) -> asyncio.Future[R]:
-        """Call the other end. `prefix` precedes the arguments. The future raises CoordinatorError or ChannelClosed.
+    def call(self, request: Request[R], key: int = 0, *, is_interruptible: bool = False) -> asyncio.Future[R]:
+        """Call the other end. The future raises CoordinatorError or ChannelClosed.
 
         Cancelling the future stops the work at the other end only if the call `is_interruptible`.
 
         Raises:
             InvalidRequest: The arguments have no JSON form, or the caller runs on another event loop.
         """
-        if asyncio.get_running_loop() is not self._loop:
+        if asyncio.get_running_loop() is not self.loop:
             raise errors.InvalidRequest("ctx was used on another event loop; use it on the handler's own")
-        reply: asyncio.Future[R] = self._loop.create_future()
-        if self._writer.is_closing():
+        reply: asyncio.Future[R] = self.loop.create_future()
+        if self.is_closed:
             reply.set_exception(ChannelClosed())
         else:
-            kind: type = type(request)
-            self._send(number := next(self._numbers), _method(kind), (*prefix, *vars(request).values()))
-            self._replies[number] = kind, reply
+            self._send(CALL, number := next(self._numbers), request, key)
+            self._replies[number] = type(request), reply
             if is_interruptible:
-                reply.add_done_callback(lambda _: self._send(number, "interrupt", None) if reply.cancelled() else None)
+                reply.add_done_callback(lambda _: self._send(INTERRUPT, number, None) if reply.cancelled() else None)
         return reply
 
-    def note(self, *arguments: object) -> asyncio.Future[Any]:
-        """Have the other end call its `take_note`, in order with the calls. Return a future that is done."""
-        self._send(None, "note", arguments)
+    def note(self, request: Request[Any], key: int) -> asyncio.Future[Any]:
+        """Like `call`, without a reply. Return a future that is done."""
+        self._send(NOTE, next(self._numbers), request, key)
         return self._done
 
     async def run(self) -> None:
-        """Handle messages until the connection ends or carries an invalid frame, then fail the pending calls."""
-        self._running = asyncio.current_task()
+        """Return once the connection has ended or carried an invalid frame. Cancellation ends it."""
+        self._owner = asyncio.current_task()
         try:
-            with contextlib.suppress(OSError, EOFError, ValueError, TypeError, KeyError):
-                while (size := int.from_bytes(await self._reader.readexactly(4))) <= FRAME_BYTES_MAX:
-                    for message in json.loads(await self._reader.readexactly(size)):
-                        self._receive(*message)
+            await self.closed
         finally:
-            self._writer.transport.abort()
-            for task in self._serving.values():
-                task.cancel()
-            for _, reply in self._replies.values():
-                if not reply.done():
-                    reply.set_exception(ChannelClosed())
-                    reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
+            self.abort()
 
-    def _receive(self, number: int, method: str, value: Any) -> None:
-        if method == "note" and self._take_note:
-            self._loop.call_soon(self._take_note, *value)  # Earlier calls have not started yet.
-            return
-        if method == "interrupt":
-            if task := self._serving.get(number):
-                self._loop.call_soon(task.cancel)  # A task that is cancelled before it starts would not reply.
-            return
-        if method not in ("return", "raise"):
-            self._serving[number] = self._loop.create_task(self._answer(number, method, value))
-            return
-        kind, reply = self._replies[number]
-        if reply.cancelled():
-            pass
-        elif method == "return":
-            reply.set_result(_result_validator(kind)(value))
-        else:
-            reply.set_exception(_rebuild_error(*value))
-        del self._replies[number]  # Last, so that `run` fails the call if its reply is invalid.
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)
+        if not self.closed.done():
+            self.closed.set_result(None)
+        for work in self._serving.values():
+            work.cancel()
+        for _, reply in self._replies.values():
+            if not reply.done():
+                reply.set_exception(ChannelClosed())
+                reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
 
-    async def _answer(self, number: int, method: str, arguments: list[Any]) -> None:
+    def on_frame(self, frame: bytes | bytearray) -> None:
+        for kind, number, key, is_json, body in _decode_frame(frame):
+            if kind <= NOTE:
+                self._on_call(number, key, body, is_json, kind == CALL)
+            elif kind == INTERRUPT:
+                if work := self._serving.get(number):
+                    self.loop.call_soon(work.cancel)  # Its task may not have started yet.
+            elif number in self._replies:
+                request_type, reply = self._replies[number]
+                if reply.cancelled():
+                    pass
+                elif kind == RETURN:
+                    reply.set_result(_result_decoder(request_type)(body, is_json))
+                else:
+                    reply.set_exception(_rebuild_error(*_decoder(tuple[str, str])(body, is_json)))
+                del self._replies[number]  # Last, so that the call fails if its reply is invalid.
+
+    def _on_call(self, number: int, key: int, body: bytes, is_json: bool, wants_reply: bool) -> None:
         try:
-            self._send(number, "return", await self._serve(method, arguments))
-        except asyncio.CancelledError:
-            self._send(number, "raise", ("TaskCancelled", "the attempt has ended"))
+            try:
+                if is_json and self._is_strict:
+                    raise ValueError("text is not valid Unicode, or a number is too large")
+                request = self._decode_request(body, is_json)
+            except (ValueError, msgspec.DecodeError) as error:
+                raise errors.InvalidRequest(f"invalid argument in a ctx call: {error}") from None
+            work = None if self._unstarted else self._serve_at_once(key, request)
+        except Exception as error:
+            if not wants_reply:
+                raise ValueError(error) from None
+            self._raise(number, error)
+            return
+        if work is None:
+            self._unstarted += 1
+            self._serving[number] = self.loop.create_task(self._answer(number, key, request, wants_reply))
+        elif wants_reply and work.done():
+            self._reply(number, work)
+        elif wants_reply:
+            self._serving[number] = work
+            work.add_done_callback(partial(self._reply, number))
+
+    async def _answer(self, number: int, key: int, request: Any, wants_reply: bool) -> None:
+        self._unstarted -= 1
+        try:
+            result = await self._serve(key, request)
+            if wants_reply:
+                self._send(RETURN, number, result)
         except BaseException as error:  # A GeneratorExit from an awaited future skips the inner coroutines.
-            self._send(number, "raise", (type(error).__name__, _message(error)))
+            self._raise(number, error)
         finally:
             del self._serving[number]
 
-    def _send(self, *message: Any) -> None:
+    def _reply(self, number: int, work: asyncio.Future[Any]) -> None:
+        self._serving.pop(number, None)
         try:
-            text = _encode(message)
+            self._send(RETURN, number, work.result())
+        except (Exception, asyncio.CancelledError) as error:
+            self._raise(number, error)
+
+    def _raise(self, number: int, error: BaseException) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            error = errors.TaskCancelled("the attempt has ended")
+        self._send(RAISE, number, (type(error).__name__, _message(error)))
+
+    def _send(self, kind: int, number: int, value: object, key: int = 0) -> None:
+        try:
+            try:
+                body, is_json = _encode(value), False
+            except (UnicodeError, OverflowError):
+                body, is_json = json.dumps(msgspec.to_builtins(value, enc_hook=_as_builtin)).encode(), True
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.InvalidRequest(f"cannot encode an argument as JSON: {error}") from None
-        if len(text) > FRAME_BYTES_MAX // 2:
-            raise errors.PayloadTooLarge(f"the task's changes have {len(text)} bytes; write less in one task")
-        if not self._unsent:
-            self._loop.call_soon(self._flush)
-        self._unsent.append(text)
-        self._unsent_bytes += len(text)
-        if self._unsent_bytes >= BATCH_BYTES:
-            self._flush()
+        if len(body) > FRAME_BYTES_MAX // 2:
+            raise errors.PayloadTooLarge(f"the task's changes have {len(body)} bytes; write less in one task")
+        self.send((kind, number, key, is_json, body), len(body) + 32)
 
-    def send_frame(self, frame: bytes) -> None:
-        """Send a frame at once, unless the connection has ended."""
+    def write(self, data: bytes) -> None:
         # If a handler cancels all asyncio tasks, another one may swallow that. What it sends then must not count.
-        if not self._writer.is_closing() and not (self._running and self._running.cancelling()):
-            self._writer.write(len(frame).to_bytes(4) + frame)
+        if not (self._owner and self._owner.cancelling()):
+            super().write(data)
 
-    def _flush(self) -> None:
-        if self._unsent:
-            self.send_frame(f"[{','.join(self._unsent)}]".encode())
-        self._unsent.clear()
-        self._unsent_bytes = 0
+
+def resolved(result: object) -> asyncio.Future[Any]:
+    """Return a future that has its result."""
+    (future := asyncio.get_running_loop().create_future()).set_result(result)
+    return future
 
 
 def _message(error: BaseException) -> str:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
+import msgspec
+
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runtime import Changes, Invocation, Request
@@ -16,8 +18,7 @@ SPARE_ARGUMENT = "--spare"
 SPARE_OUTDATED = "the spare process has imported other libraries than the app needs"
 
 
-@dataclass(frozen=True)
-class HandlerResult:
+class HandlerResult(msgspec.Struct, array_like=True):
     """The fields of an AttemptResult that a handler process decides."""
 
     outcome: task_pb2.AttemptOutcome.ValueType
@@ -34,7 +35,6 @@ RunResult: TypeAlias = tuple[HandlerResult, Changes]
 """An attempt's result and its uncommitted state changes."""
 
 
-@dataclass(frozen=True)
 class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
     """Return the app's definitions, as a hex-encoded RegisterAppRequest, and each pool's slots and processes."""
 
@@ -54,17 +54,14 @@ class Snapshot:
     """Opaque to the worker, which must not parse what application code has written."""
 
 
-@dataclass(frozen=True)
 class TakeSnapshot(Request[Snapshot]):
     """Return the code that the process runs."""
 
 
-@dataclass(frozen=True)
 class Start(Request[None]):
     """Run the startup hooks."""
 
 
-@dataclass(frozen=True)
 class Run(Request[tuple[RunResult, bool]]):
     """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""
 
@@ -72,21 +69,18 @@ class Run(Request[tuple[RunResult, bool]]):
     invocation: Invocation
 
 
-@dataclass(frozen=True)
 class Cancel(Request[None]):
     """Cancel an attempt. If it has ended, mark the end of its log."""
 
     number: int
 
 
-@dataclass(frozen=True)
 class OutOfTime(Request[tuple[float, str]]):
     """See `Replay.out_of_time`."""
 
     number: int
 
 
-@dataclass(frozen=True)
 class AnnounceMessage(Request[None]):
     """Tell an attempt about a newer message; see `Inbox.interrupt`."""
 
@@ -96,43 +90,36 @@ class AnnounceMessage(Request[None]):
     may_take: bool
 
 
-@dataclass(frozen=True)
 class ForgetUser(Request[None]):
     """Drop a user's private cache entries from memory, and the user's browser contexts."""
 
     user: str
 
 
-@dataclass(frozen=True)
 class CollectMetrics(
     Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]], list[tuple[str, str, str]]]]
 ):
     """Return the events since the last call, the gauges, and the new notes."""
 
 
-@dataclass(frozen=True)
 class CollectLatencies(Request[tuple[list[tuple[str, str, str, int, int]], list[tuple[int, float]]]]):
     """Return the latencies since the last call, and the number and `started_s` of each attempt that started since."""
 
 
-@dataclass(frozen=True)
 class Ping(Request[None]):
     """Show that the event loop is running."""
 
 
-@dataclass(frozen=True)
 class CheckDependencies(Request[dict[str, str]]):
     """Run the health checks. Return each one's error, or "" if it passed."""
 
     timeout_s: float
 
 
-@dataclass(frozen=True)
 class Close(Request[None]):
     """Run the shutdown hooks."""
 
 
-@dataclass(frozen=True)
 class ListWebhooks(Request[list[str]]):
     """Return the paths of the app's webhooks."""
 
@@ -148,21 +135,18 @@ class RawRequest:
     id: str = ""
 
 
-@dataclass(frozen=True)
 class VerifyWebhook(Request[str]):
     """Return a request's id. Raises Forbidden if it is not genuine."""
 
     request: RawRequest
 
 
-@dataclass(frozen=True)
 class RouteWebhook(Request[tuple[Routed | None, Reply | None]]):
     """Return either the task of a verified request, or its reply."""
 
     request: RawRequest
 
 
-@dataclass(frozen=True)
 class AnswerWebhook(Request[Reply]):
     """Return the reply to a request whose task is durable. `result` is JSON."""
 

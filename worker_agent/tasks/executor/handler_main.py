@@ -19,7 +19,6 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
-from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, assert_never
 
@@ -52,7 +51,7 @@ from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.sdk.runtime import Append, Changes, Invocation, Linger, R, Request, Response, Result, Wait
 from worker_agent.sdk.threads import carry_context
-from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, RequestDecoder
+from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
     SPARE_OUTDATED,
@@ -89,7 +88,7 @@ SHOWN_ARGUMENTS_CHARS_MAX = 500
 THREADS_MAX = 1_024
 """For `asyncio.to_thread` in all slots together. asyncio allows four more than the CPUs. They start on demand."""
 
-_COMMANDS = RequestDecoder[Command](Command)
+_WAITS = (Result, Wait, Linger)
 _invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=None)
 
 
@@ -101,9 +100,9 @@ class _RemoteRuntime(NamedTuple):
 
     def call(self, request: Request[R]) -> asyncio.Future[R]:
         if isinstance(request, Append) and request.is_lazy:
-            return self.channel.note(self.number, *(list(vars(each).values()) for each in request.entries))
+            return self.channel.note(request, self.number)
         # A wait that the handler has given up must not count as part of a cycle. Effects always run to their end.
-        return self.channel.call(request, self.number, is_interruptible=isinstance(request, Result | Wait | Linger))
+        return self.channel.call(request, self.number, is_interruptible=isinstance(request, _WAITS))
 
 
 class _Service:
@@ -115,10 +114,8 @@ class _Service:
         code: PinnedCode,
         data_files: DataFileReporter,
         logs: LogWriter,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
     ) -> None:
-        self.channel = Channel(reader, writer, self._dispatch)
+        self.channel = Channel(Command, self._dispatch)
         self._app = app
         self._code = code
         self._data_files = data_files
@@ -128,9 +125,10 @@ class _Service:
         self._starts: dict[int, float] = {}
         """When the running handlers were called, until that is collected. It needs no message of its own."""
 
-    async def _dispatch(self, method: str, arguments: list[object]) -> Response:
-        command = _COMMANDS.decode(method, arguments)
+    async def _dispatch(self, _: int, command: Command) -> Response:
         match command:
+            case Run(number, invocation):
+                return command.respond(await self._run_logged(number, invocation))
             case Load(settings):
                 return command.respond(self._load(settings))
             case TakeSnapshot():
@@ -139,8 +137,6 @@ class _Service:
                 await self._start()
                 self._data_files.is_starting = False
                 return command.respond(None)
-            case Run(number, invocation):
-                return command.respond(await self._run_logged(number, invocation))
             case Cancel(number):
                 self._cancel(number)
                 return command.respond(None)
@@ -204,7 +200,8 @@ class _Service:
         current_logs.set((log,))
         try:
             result, changes = await self._run(number, invocation, log)
-            return (replace(result, started_s=self._starts.pop(number, 0)), changes), log.is_used
+            result.started_s = self._starts.pop(number, 0)
+            return (result, changes), log.is_used
         finally:
             del self._running[number]
             if log.is_used:
@@ -321,7 +318,9 @@ def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
 
 
 async def _serve(create: Callable[..., _Service], connection: socket.socket) -> None:
-    await create(*await asyncio.open_connection(sock=connection)).channel.run()
+    channel = create().channel
+    await channel.loop.create_connection(lambda: channel, sock=connection)
+    await channel.run()
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:

@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias, assert_never, cast
 
+from msgspec.structs import asdict
+
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import (
     AttemptNotice,
@@ -79,7 +81,7 @@ class OwnerLink:
         self._clock = clock
         self._on_revoked = on_revoked
         self._loop = asyncio.get_running_loop()
-        self._acks: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._acks: deque[tuple[int, asyncio.Future[Any], Callable[[], object] | None]] = deque()
         self._replies: dict[int, asyncio.Future[AttemptReply]] = {}
         self._confirmations: list[asyncio.Future[None]] = []
         self._numbers = itertools.count(1)
@@ -95,7 +97,9 @@ class OwnerLink:
 
     def on_ack(self, number: int) -> None:
         while self._acks and self._acks[0][0] <= number:
-            _resolve(self._acks.popleft()[1], None)
+            _, future, result = self._acks.popleft()
+            if not future.done():
+                future.set_result(result and result())
 
     def on_reply(self, reply: AttemptReply) -> None:
         if future := self._replies.get(reply.number):
@@ -109,7 +113,7 @@ class OwnerLink:
         self._revocation = reason
         self._on_revoked(reason)
         pending: list[asyncio.Future[Any]] = [*self._replies.values(), *self._confirmations]
-        for future in (*pending, *(each for _, each in self._acks)):
+        for future in (*pending, *(each for _, each, _ in self._acks)):
             if not future.done():
                 future.set_exception(TaskCancelled(reason))
                 future.exception()  # Its caller may have been cancelled too.
@@ -133,9 +137,9 @@ class OwnerLink:
         self.log_bytes += write.ByteSize()
         return self._holder.write(self._held, write)
 
-    def until_stored(self, number: int) -> asyncio.Future[None]:
-        """Return a future that is done once a write is durable. It raises TaskCancelled if the attempt is revoked."""
-        self._acks.append((number, future := self._future()))
+    def until_stored(self, number: int, result: Callable[[], object] | None = None) -> asyncio.Future[Any]:
+        """Return a future that gets `result()` once a write is durable, or TaskCancelled if the attempt is revoked."""
+        self._acks.append((number, future := self._future(), result))
         return future
 
     def _with_next_write(self) -> AttemptWrite:
@@ -163,10 +167,10 @@ class OwnerLink:
             if entry.kind in ("output", "retraction"):
                 write.outputs.add(kind=entry.kind, key=entry.key, value=entry.value)
             else:
-                write.steps.append(task_pb2.JournalEntry(attempt=attempt, **vars(entry)).SerializeToString())
+                write.steps.append(task_pb2.JournalEntry(attempt=attempt, **asdict(entry)).SerializeToString())
         return write
 
-    def append(self, request: Append) -> asyncio.Future[None] | None:
+    def append(self, request: Append, result: Callable[[], object] | None = None) -> asyncio.Future[Any] | None:
         """Add entries atomically. Return what to await if they include a step, or if too much is unstored."""
         write = self._entries(request.entries)
         write.is_progress = request.is_progress
@@ -178,7 +182,7 @@ class OwnerLink:
         is_output = not write.steps and not write.appends.mutations
         write.is_lazy = request.is_lazy or (is_output and self._held.unacked_bytes < UNACKED_BYTES_MAX)
         is_awaited, number = not write.is_lazy, self.write(write)
-        return self.until_stored(number) if is_awaited else None
+        return self.until_stored(number, result) if is_awaited else None
 
     def commit_write(self, changes: Changes, entries: Iterable[JournalEntry] = ()) -> AttemptWrite:
         """Return the write that commits a handler's changes. A key that it read must still have that version."""
@@ -300,7 +304,7 @@ class OwnerLink:
 
     async def take_pending(self, request: TakePending) -> list[tuple[str, str]]:
         """Answer a `TakePending`."""
-        reply = await self.ask(AttemptRequest(take=TakeRequest(**vars(request))))
+        reply = await self.ask(AttemptRequest(take=TakeRequest(**asdict(request))))
         return [(each.id, each.arguments) for each in reply.tasks]
 
     @staticmethod

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
 import psutil
 
 from coordinator.api.v1 import catalog_pb2
@@ -33,8 +34,20 @@ from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.resources import SdkSettings
-from worker_agent.sdk.runtime import Invocation, JournalEntry, R, Request, Response, RuntimeRequest
-from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed, RequestDecoder
+from worker_agent.sdk.runtime import (
+    CheckSubmission,
+    Commit,
+    Invocation,
+    R,
+    ReportUsage,
+    Request,
+    ReserveTokens,
+    Response,
+    RuntimeRequest,
+    SettleTokens,
+    Submit,
+)
+from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
 from worker_agent.tasks.executor.commands import (
     SPARE_ARGUMENT,
     Cancel,
@@ -73,8 +86,7 @@ OUTPUT_CHARS_MAX = 8_192
 LOG_END_S_MAX = 5.0
 """How long to wait for the end of an attempt's log, which is missing only if the app has damaged the pipe."""
 
-_REQUESTS = RequestDecoder[RuntimeRequest](RuntimeRequest)
-_encode_strictly = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False).encode
+_WITH_FLOATS = (Submit, CheckSubmission, Commit, ReserveTokens, ReportUsage, SettleTokens)
 _log = logging.getLogger(__name__)
 
 
@@ -104,8 +116,8 @@ class RunningAttempt(Protocol):
 
     async def serve(self, request: RuntimeRequest) -> Response: ...
 
-    def append_lazily(self, entries: list[JournalEntry]) -> None:
-        """Serve a lazy `Append`."""
+    def serve_at_once(self, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        """Start to serve a request that needs no asyncio task, or return None."""
 
     def leave(self) -> None:
         """Start no new step, and release the task once those in flight are recorded."""
@@ -174,7 +186,8 @@ class HandlerProcess:
         try:
             await self._connected.wait()
             if self._channel is not None:
-                self._channel.send_frame(code.content.encode() if code else b"")
+                content = code.content.encode() if code else b""
+                self._channel.write(len(content).to_bytes(4) + content)
             encoded, pools = await self._set_up(Load(self._sdk))
             paths = await self._set_up(ListWebhooks())
             if code is None:
@@ -381,28 +394,25 @@ class HandlerProcess:
             writer.close()
             return
         self._listener.close()
-        self._channel = Channel(reader, writer, self._serve, self._append_lazily)
+        self._channel = Channel(RuntimeRequest, self._serve, self._serve_at_once, is_strict=True)
+        writer.transport.set_protocol(self._channel)  # The process sends nothing more until it is called.
+        self._channel.connection_made(writer.transport)
+        self._writer = writer  # It would close the connection when it is collected.
         self._background.append(reading := asyncio.create_task(self._channel.run()))
         reading.add_done_callback(self._end)
         self._connected.set()
 
-    def _append_lazily(self, number: int, *entries: list[Any]) -> None:
-        try:
-            if attempt := self.attempts.get(number):
-                attempt.append_lazily([JournalEntry(*each) for each in entries])
-        except (TypeError, ValueError) as error:
-            self.kill(f"it sent an invalid journal entry: {error}")
+    def _serve_at_once(self, number: int, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        return attempt.serve_at_once(request) if (attempt := self.attempts.get(number)) else None
 
-    async def _serve(self, method: str, arguments: list[Any]) -> Response:
-        number, *fields = arguments
+    async def _serve(self, number: int, request: RuntimeRequest) -> Response:
         if number not in self.attempts:
             raise TaskCancelled("the attempt has ended")
-        try:
-            # NaN and lone surrogates must not reach what other tasks share. ASCII, such as a blob's part, has neither.
-            _encode_strictly([each for each in fields if not (isinstance(each, str) and each.isascii())]).encode()
-            request = _REQUESTS.decode(method, fields)
-        except ValueError as error:
-            raise InvalidRequest(f"invalid argument in a ctx call ({method}): {error}") from None
+        if isinstance(request, _WITH_FLOATS):  # NaN must not reach what other tasks share.
+            try:
+                json.dumps(msgspec.to_builtins(request), allow_nan=False)
+            except ValueError as error:
+                raise InvalidRequest(f"invalid argument in a ctx call: {error}") from None
         return await self.attempts[number].serve(request)
 
     async def _poll_metrics(self) -> None:

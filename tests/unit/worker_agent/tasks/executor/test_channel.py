@@ -1,43 +1,52 @@
 """The channel between the executor and a handler process, tested against a peer that writes raw frames."""
 
 import asyncio
-import json
 import socket
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple, get_args
 
 import pytest
+from msgspec.msgpack import decode, encode
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.sdk.runtime import ReadState, Request, Response, RuntimeRequest
-from worker_agent.tasks.executor.channel import Channel, ChannelClosed, RequestDecoder
+from worker_agent.sdk.runtime import Now, ReadState, Request, Response, RuntimeRequest
+from worker_agent.tasks.executor.channel import CALL, RAISE, RETURN, Channel, ChannelClosed, resolved
 from worker_agent.tasks.executor.commands import Command
 
 
 class Peer(NamedTuple):
     channel: Channel
+    served: list[object]
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
-    def send(self, *message: object) -> None:
-        frame = json.dumps([message]).encode()
+    def send(self, kind: int, number: int, *bodies: object) -> None:
+        frame = encode([(kind, each, 0, False, encode(body)) for each, body in enumerate(bodies, number)])
         self.writer.write(len(frame).to_bytes(4) + frame)
 
     async def receive(self) -> Any:
-        return json.loads(await self.reader.readexactly(int.from_bytes(await self.reader.readexactly(4))))[0]
+        *head, body = decode(await self.reader.readexactly(int.from_bytes(await self.reader.readexactly(4))))[0]
+        return [*head, body if head[-1] else decode(body)]
 
 
 @pytest.fixture
 async def peer() -> AsyncIterator[Peer]:
-    async def serve(method: str, arguments: list[Any]) -> Response:
-        return Response(repr(RequestDecoder[RuntimeRequest](RuntimeRequest).decode(method, arguments)))
+    served: list[object] = []
 
-    ours, theirs = [await asyncio.open_connection(sock=end) for end in socket.socketpair()]
-    peer = Peer(Channel(*ours, serve), *theirs)
-    running = asyncio.create_task(peer.channel.run())
+    async def serve(key: int, request: object) -> Response:
+        served.append(request)
+        return Response("\udcff" if request == ReadState("binary") else repr(request))
+
+    def serve_at_once(key: int, request: object) -> asyncio.Future[Any] | None:
+        return resolved(served.append(request)) if isinstance(request, Now) else None  # type: ignore[func-returns-value]
+
+    ours, theirs = socket.socketpair()
+    channel = Channel(RuntimeRequest, serve, serve_at_once)
+    await channel.loop.create_connection(lambda: channel, sock=ours)
+    peer = Peer(channel, served, *await asyncio.open_connection(sock=theirs))
     yield peer
     peer.writer.close()
-    await running
+    await channel.run()
 
 
 def test_every_request_is_served_by_one_end() -> None:
@@ -46,33 +55,43 @@ def test_every_request_is_served_by_one_end() -> None:
     assert sorted(served, key=repr) == sorted(Request.__subclasses__(), key=repr)
 
 
-async def test_a_call_keeps_its_wire_format_and_undecodable_text(peer: Peer) -> None:
-    """State that is not UTF-8 travels as lone surrogates, which validation must not refuse."""
+async def test_a_call_keeps_its_wire_format(peer: Peer) -> None:
     reply = peer.channel.call(ReadState("key"), 7)
-    assert await peer.receive() == [0, "read_state", [7, "key", False]]
-    peer.send(0, "return", "\udcff")
-    assert await reply == "\udcff"
+    assert await peer.receive() == [CALL, 0, 7, False, ["ReadState", "key", False]]
+    peer.send(RETURN, 0, "value")
+    assert await reply == "value"
 
 
-@pytest.mark.parametrize(
-    ("method", "arguments"),
-    [("__init__", []), ("ping", []), ("read_state", []), ("read_state", [1]), ("read_state", ["a", "b"])],
-)
-async def test_an_invalid_call_is_refused(peer: Peer, method: str, arguments: list[object]) -> None:
+async def test_undecodable_text_travels_as_json(peer: Peer) -> None:
+    """State that is not UTF-8 has lone surrogates, which MessagePack cannot carry."""
+    peer.send(CALL, 0, ReadState("binary"))
+    assert await peer.receive() == [RETURN, 0, 0, True, b'"\\udcff"']
+
+
+async def test_a_call_without_a_task_overtakes_no_other(peer: Peer) -> None:
+    peer.send(CALL, 0, *(requests := [Now(), ReadState("a"), Now()]))
+    await peer.receive()
+    while len(peer.served) < len(requests):
+        await peer.receive()
+    assert peer.served == requests
+
+
+@pytest.mark.parametrize("body", [["__init__"], ["Ping"], ["ReadState"], ["ReadState", 1], ["ReadState", "a", "b"]])
+async def test_an_invalid_call_is_refused(peer: Peer, body: list[object]) -> None:
     """The caller gets an error, and the connection stays usable."""
-    peer.send(0, method, arguments)
-    assert (await peer.receive())[:2] == [0, "raise"]
-    peer.send(1, "read_state", ["a"])
-    assert await peer.receive() == [1, "return", "ReadState(key='a', is_fresh=False)"]
+    peer.send(CALL, 0, body)
+    assert (await peer.receive())[:2] == [RAISE, 0]
+    peer.send(CALL, 1, ["ReadState", "a"])
+    assert await peer.receive() == [RETURN, 1, 0, False, "ReadState(key='a', is_fresh=False)"]
 
 
 @pytest.mark.parametrize(
     ("kind", "value", "error"),
-    [("return", [], ChannelClosed), ("raise", [], ChannelClosed), ("raise", ["RefusalReason", ""], CoordinatorError)],
+    [(RETURN, [], ChannelClosed), (RAISE, [], ChannelClosed), (RAISE, ["RefusalReason", ""], CoordinatorError)],
 )
-async def test_an_invalid_reply_fails_its_call(peer: Peer, kind: str, value: object, error: type[Exception]) -> None:
+async def test_an_invalid_reply_fails_its_call(peer: Peer, kind: int, value: object, error: type[Exception]) -> None:
     """The caller neither gets a value of the wrong type nor waits forever."""
     reply = peer.channel.call(ReadState("key"))
-    peer.send(0, kind, value)
+    peer.send(kind, 0, value)
     with pytest.raises(error):
         await reply
