@@ -141,9 +141,10 @@ class Backup:
         core, disk = self._core, self._disk
         if node_id != self._primary_id or epoch != core.epoch_seen or epoch == self._handoff_epoch:
             return False
-        if not last == self._matched == disk.last == disk.position.applied == self._compared_until - 1:
+        if not last == self._matched == disk.last == disk.position.applied:
             return False
         has_work = disk.operations or self._pending or self._probe_us is not None or core.block_reason
+        has_work = has_work or self._wanted_digest() is not None
         if has_work or self.is_different or core.is_unconfirmed or core.is_restarted or not core.is_epoch_durable:
             return False
         core.grant_lease(now, core.settings.replica_lease_s)
@@ -377,22 +378,23 @@ class Backup:
             disk.issue(AppendRecords(records))
         if not disk.pending(ApplyLog):
             up_to = min(self._committed, self._matched, disk.last)
-            if up_to > disk.applying:
+            if (wanted := self._wanted_digest()) is not None and wanted <= max(up_to, disk.applying):
+                disk.issue(ApplyLog(wanted, core.keeps_tombstones, needs_digest=True))
+            elif up_to > disk.applying:
                 disk.issue(ApplyLog(up_to, core.keeps_tombstones))
-            elif self._wants_digest():
-                disk.issue(ApplyLog(disk.applying, core.keeps_tombstones))
         if self._has_last_chunk and not disk.pending(MergeChunk) and not disk.pending(FinishCopy):
             position = disk.position
             if position.applied >= position.copy_read_at:
                 self._has_last_chunk, self._cursor = False, None
                 disk.issue(FinishCopy())
 
-    def _wants_digest(self) -> bool:
-        """Return True if the local digest must be computed to compare it with the primary's at the same position."""
+    def _wanted_digest(self) -> int | None:
+        """Return the position at which the local digest must be computed, to compare it with the primary's."""
         disk, expected = self._disk, self._primary_digest
-        if expected is None or not disk.position.is_complete or disk.operations or expected.sequence != disk.applying:
-            return False
-        return disk.digest is None and self._compared_until <= expected.sequence and not self.is_different
+        if expected is None or expected.sequence < max(disk.applying, self._compared_until) or self.is_different:
+            return None
+        is_known = disk.digest is not None and disk.digest.sequence == expected.sequence
+        return None if is_known or not disk.position.is_complete or disk.pending(BeginCopy) else expected.sequence
 
     def _compare_digests(self) -> None:
         expected, own = self._primary_digest, self._disk.digest

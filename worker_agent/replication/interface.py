@@ -151,6 +151,13 @@ class StoreDone:
 
 
 @dataclass(frozen=True, slots=True)
+class Flushed:
+    """The store has computed the digest of its applied rows, between two operations."""
+
+    digest: Digest
+
+
+@dataclass(frozen=True, slots=True)
 class StoreFailed:
     """A store operation failed. Unless it was a ReadChunk, all other pending operations are dropped unstarted.
 
@@ -163,7 +170,16 @@ class StoreFailed:
 
 
 ReplicaEvent = (
-    Assigned | PrepareEpoch | Submit | Barrier | PeerConnected | PeerLost | PeerMessage | StoreDone | StoreFailed
+    Assigned
+    | PrepareEpoch
+    | Submit
+    | Barrier
+    | PeerConnected
+    | PeerLost
+    | PeerMessage
+    | StoreDone
+    | StoreFailed
+    | Flushed
 )
 
 
@@ -190,10 +206,12 @@ class TruncateLog:
 
 @dataclass(frozen=True, slots=True)
 class ApplyLog:
-    """`Store.apply`; StoreDone carries the digest. Pass the applied position to get only the digest."""
+    """`Store.apply`; StoreDone carries the latest digest, which may be of an earlier position."""
 
     up_to: int
     keeps_tombstones: bool
+    needs_digest: bool = False
+    """Whether it must be that of `up_to`, which costs a flush. Pass the applied position to get only the digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -337,7 +355,7 @@ class ReplicaSettings:
 
 
 class Transport(Protocol):
-    """Ordered streams to other workers. transport.py implements them with gRPC."""
+    """Ordered streams to other workers. transport.py implements them on the links."""
 
     def follow(self, peers: Mapping[str, str]) -> None:
         """Keep streams open to `peers`, given as addresses by ID."""

@@ -372,8 +372,10 @@ class Primary:
         disk = self._disk
         if disk.pending(ApplyLog) or self._pumped_at < self._core.blocked_until:
             return
-        if self.streams.committed > disk.applying or disk.digest is None:
-            disk.issue(ApplyLog(self.streams.committed, self._core.keeps_tombstones))
+        needs_digest = bool(self.view.joining)
+        is_missing = disk.digest is None or (needs_digest and disk.digest.sequence < disk.applying)
+        if self.streams.committed > disk.applying or is_missing:
+            disk.issue(ApplyLog(self.streams.committed, self._core.keeps_tombstones, needs_digest))
 
     # Handoff
 

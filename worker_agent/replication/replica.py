@@ -37,6 +37,7 @@ from worker_agent.replication.interface import (
     ApplyLog,
     Assigned,
     Barrier,
+    Flushed,
     PeerConnected,
     PeerLost,
     PeerMessage,
@@ -44,6 +45,7 @@ from worker_agent.replication.interface import (
     Progress,
     ReadChunk,
     ReadLog,
+    ReplicaAction,
     ReplicaEvent,
     ReplicaRole,
     ReplicaSettings,
@@ -80,8 +82,6 @@ class Replica:
         self._report_inputs: tuple[object, ...] = ()
         """The inputs of the last report, except for timeouts, which are checked periodically."""
         self._next_check_at = started_at
-        self._last_step = ReplicaStep()
-        """A cached step with no actions and the current wake time."""
 
     # Status
 
@@ -122,6 +122,13 @@ class Replica:
         if not self._core.disk.position.is_complete:
             return "copying"
         return "joining" if self.view is not None and self.view.role is ReplicaRole.JOINING else "following"
+
+    @property
+    def summary(self) -> object:
+        """A value that changes whenever `view`, `state` or `primary_id` does."""
+        core, role = self._core, self._role
+        own = (role.state, role.primary_id) if isinstance(role, Primary) else role and role.primary_id
+        return core.view, own, self._lost_reason, core.disk.position.is_complete
 
     @property
     def problem(self) -> str:
@@ -184,6 +191,16 @@ class Replica:
 
     def on_event(self, now: Monotonic, event: ReplicaEvent) -> ReplicaStep:
         """Handle an event, and return the actions and the next wake time."""
+        return self.on_advance(now) if self.take(now, event) else ReplicaStep(self.take_actions())
+
+    def take_actions(self) -> tuple[ReplicaAction, ...]:
+        """Return the actions so far. They must be performed before the next event from the store."""
+        actions = tuple(self._core.actions)
+        self._core.actions.clear()
+        return actions
+
+    def take(self, now: Monotonic, event: ReplicaEvent) -> bool:
+        """Handle an event without advancing, so that several can share that. Return whether `on_advance` is due."""
         core, role = self._core, self._role
         match event:
             case StoreDone():
@@ -195,7 +212,7 @@ class Replica:
                     and not was_blocked
                     and role.awaits_acks
                 ):
-                    return self._last_step
+                    return False
             case PeerMessage():
                 self._on_message(now, event)
                 if (
@@ -204,16 +221,16 @@ class Replica:
                     and role.is_idle
                     and event.message.HasField("acknowledge")
                 ):
-                    return self._last_step
+                    return False
             case Assigned():
                 self._on_assigned(now, event)
             case PrepareEpoch(epoch):
                 core.prepare_epoch(epoch)
-            case Submit():
-                self.submit(now, event)
+            case Submit() if isinstance(role, Primary):
+                role.on_submit(now, event)
             case Barrier() if isinstance(role, Primary):
                 role.on_barrier(now, event)
-            case Barrier():
+            case Barrier() | Submit():
                 core.actions.append(Settle(event.token, error=self._not_primary()))
             case PeerConnected(node_id):
                 core.connected[node_id] = None
@@ -225,14 +242,11 @@ class Replica:
                     role.streams.on_lost(now, node_id)
             case StoreFailed():
                 self._on_store_failed(now, event)
-        return self.on_advance(now)
-
-    def submit(self, now: Monotonic, event: Submit) -> None:
-        """Handle a Submit without advancing, so that several share an append. Call `on_advance` afterwards."""
-        if isinstance(self._role, Primary):
-            self._role.on_submit(now, event)
-        else:
-            self._core.actions.append(Settle(event.token, error=self._not_primary()))
+            case Flushed(digest):
+                core.disk.digest = digest
+                for follower in role.streams.required if isinstance(role, Primary) else ():
+                    follower.request_heartbeat()
+        return True
 
     def on_advance(self, now: Monotonic) -> ReplicaStep:
         """Advance to `now`, and return the actions and the next wake time."""
@@ -243,13 +257,9 @@ class Replica:
         if (role := self._role) is not None:
             role.pump(now)
         self._report(now)
-        actions = tuple(core.actions)
-        core.actions.clear()
         is_blocked = isinstance(role, Backup) and now < core.blocked_until
         wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
-        if wake != self._last_step.next_wake:
-            self._last_step = ReplicaStep((), wake)
-        return ReplicaStep(actions, wake) if actions else self._last_step
+        return ReplicaStep(self.take_actions(), wake)
 
     # Roles
 

@@ -7,8 +7,9 @@ Ordering rules:
    it has all earlier commits and a matching digest. A reported replica stays counted for the epoch.
 2. Streaming starts from a record that both logs share: the follower's last record if the epochs match, otherwise its
    applied position, which is in every log.
-3. The commit point sent to followers is the primary's applied position, with the digest at that position. Each follower
-   therefore compares digests at the same position, and is never ahead of the digest that it receives.
+3. The commit point sent to followers is the primary's applied position, with the digest of its latest flush. No earlier
+   message has a commit point beyond that flush, so a follower can stop there, flush too, and compare. While a replica
+   joins, every commit has its digest.
 4. Chunks are read only while serving, so they are never older than the start of the copy. Records stream concurrently.
 5. A repeated probe can start a copy twice. A matching digest counts only if it answers a message sent after the latest
    first chunk, or a replica could be promoted just before that chunk wipes it.
@@ -359,8 +360,17 @@ class Streams:
     def _send_records(self, now: Monotonic, follower: Follower, records: list[LogRecord]) -> None:
         now_us = to_us(now)
         last = records[-1].sequence if records else 0
-        position = self._core.disk.position
-        key = (now_us, follower.next, follower.previous_epoch, last, position.applied, self.epoch, self._core.disk.last)
+        position = (disk := self._core.disk).position
+        key = (
+            now_us,
+            follower.next,
+            follower.previous_epoch,
+            last,
+            position.applied,
+            self.epoch,
+            disk.last,
+            disk.digest,
+        )
         if self._message[0] != key:
             self._message = (key, self._append_message(now, follower, records))
         follower.note_sent(now, now_us, records)
@@ -381,7 +391,7 @@ class Streams:
         append.sent_at_us = to_us(now)
         append.last_sequence, append.next_epoch = self._tail.last, self._core.next_epoch
         append.committed_sequence = disk.position.applied
-        if disk.digest is not None and disk.digest.sequence == disk.position.applied:
+        if disk.digest is not None:
             fill_digest(append, disk.digest)
         if self.is_serving and self.have_leases(now):
             append.heard_at_us.update({each.node_id: each.heard_at_us for each in self.followers.values()})

@@ -138,17 +138,28 @@ class Context(_TaskInfo):
         self, invocation: Invocation, runtime: Runtime, replay: Replay, resources: Resources, inbox: Inbox, meter: Meter
     ) -> None:
         super().__init__(invocation, replay)
-        self.quota = Quota(runtime, replay)
         self._meter = meter
-        self.state = State(invocation.user, runtime, replay, resources.settings.value_bytes_max)
         self._runtime = runtime
         self._payload_bytes_max = resources.settings.payload_bytes_max
         self._resources = resources
         self._user_key = invocation.user_key
-        self._outbox = Outbox(invocation.user, runtime, replay)
         self._children: dict[str, Submission] = {}
         self._inbox = inbox
         self._loop = asyncio.get_running_loop()
+
+    @cached_property
+    def state(self) -> State:
+        """The user's state."""
+        return State(self.user, self._runtime, self._replay, self._resources.settings.value_bytes_max)
+
+    @cached_property
+    def quota(self) -> Quota:
+        """The user's limits on model calls."""
+        return Quota(self._runtime, self._replay)
+
+    @cached_property
+    def _outbox(self) -> Outbox:
+        return Outbox(self.user, self._runtime, self._replay)
 
     @property
     def blocking(self) -> BlockingContext:
@@ -246,7 +257,7 @@ class Context(_TaskInfo):
         async def call() -> Any:
             once = partial(run, partial(function, *args, **kwargs))
             value = await (run_step(self._replay, options, once) if options else once())
-            if identify(name, function, args, kwargs).digest != identity.digest:
+            if not identity.is_constant and identify(name, function, args, kwargs).digest != identity.digest:
                 raise InvalidRequest(
                     f"the arguments of step {name!r} changed while it ran, which a replay would not repeat; "
                     "return the new value instead, or pass a copy"

@@ -7,7 +7,7 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache, partial
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import pydantic
@@ -119,6 +119,12 @@ class ResultType(NamedTuple):
     @classmethod
     def of(cls, function: Callable[..., Any]) -> ResultType:
         """Return the annotated return type of a function. What it does not describe is plain JSON or a model."""
+        is_global = isinstance(function, FunctionType) and "<" not in function.__qualname__ and not function.__closure__
+        return _of_global(function) if is_global else cls.read(function)
+
+    @classmethod
+    def read(cls, function: Callable[..., Any]) -> ResultType:
+        """Like `of`, without a cache."""
         try:
             hash(hint := _return_hint(function))
         except (NameError, AttributeError, TypeError, SyntaxError):
@@ -128,7 +134,7 @@ class ResultType(NamedTuple):
     def store(self, value: object, what: str, bytes_max: int) -> tuple[str, Any]:
         """Return a value's JSON, and the value as a replay will see it. Raises InvalidRequest if it would be spoilt."""
         errors = []
-        for is_packed in self._forms(value):
+        for is_packed in [False] if isinstance(value, str | int | None) else self._forms(value):
             try:
                 return self._store(value, is_packed, what, bytes_max)
             except InvalidRequest as error:
@@ -163,6 +169,9 @@ class ResultType(NamedTuple):
         except ValueError as error:
             problem = first_problem(error)
         raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+
+
+_of_global = lru_cache(1024)(ResultType.read)
 
 
 def _decode_result(hint: Any, text: str) -> Any:

@@ -9,6 +9,8 @@ both sides. The offset moves only as far as those bounds require, so a delayed g
 
 from __future__ import annotations
 
+from typing import Any
+
 from coordinator.common.model import Clock, Monotonic, WallMs
 
 STEP_MS_MIN = 1_000
@@ -21,13 +23,11 @@ class ClusterClock:
 
     def __init__(self, local: Clock) -> None:
         self._local = local
+        self.monotonic: Any = local.monotonic
         self._offset_ms = local.wall_ms() - 1000 * local.monotonic()
         self._disputed_since: Monotonic | None = None
         self.is_set = False
         """False until the first grant. Until then the time is this worker's own, and may be wrong."""
-
-    def monotonic(self) -> Monotonic:
-        return self._local.monotonic()
 
     def wall_ms(self) -> WallMs:
         return WallMs(round(1000 * self._local.monotonic() + self._offset_ms))

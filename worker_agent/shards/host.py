@@ -307,7 +307,7 @@ class Shards:
         """Deliver a peer's message to its shard, or refuse it if the shard is not open."""
         shard = self._shards.get(message.shard_id)
         if shard is not None and shard.is_open:
-            shard.feed(PeerMessage(node_id, message, is_response))
+            shard.take(PeerMessage(node_id, message, is_response))
         elif not message.shard_id:
             self._context.idle.on_message(self._clock.monotonic(), node_id, message, is_response)
         elif not is_response:

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +19,15 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.codec import fork_to_proto
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication import interface
-from worker_agent.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView, StoreDone, StoreFailed
+from worker_agent.replication.interface import (
+    Flushed,
+    Progress,
+    ReplicaRole,
+    ReportReplica,
+    ShardView,
+    StoreDone,
+    StoreFailed,
+)
 from worker_agent.replication.replica import Replica
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.integrity import StoreIntegrity
@@ -31,6 +39,8 @@ from worker_agent.storage.interface import Reader
 from worker_agent.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
 from worker_agent.storage.retention import describe_store
 
+BACKUP_PATIENCE = 2
+"""A backup flushes where its primary has, so that their digests can be compared. Its own limits are a fallback."""
 NEVER_PROMISED = Monotonic(-math.inf)
 
 _log = logging.getLogger(__name__)
@@ -64,6 +74,7 @@ class Shard:
             view.shard_id, context.scrub_stats, self._active_queue, self._is_last_copy, self._abandon
         )
         self._published: tuple[object, ...] = ()
+        self._summary: object = None
         self._was_serving = False
 
     # Opening and closing
@@ -204,6 +215,14 @@ class Shard:
             now = self._context.clock.monotonic()
             self._run_step(now, self._replica.on_event(now, event))
 
+    def take(self, event: interface.ReplicaEvent) -> None:
+        """Like `feed`, but let the replica advance once for all events in this turn of the commit loop."""
+        if (replica := self._replica) is not None:
+            if replica.take(self._context.clock.monotonic(), event):
+                self._context.commits.defer(self.advance)
+            if actions := replica.take_actions():
+                self._perform(actions)
+
     def _on_timer(self) -> None:
         self._timer = self._wake_at = None
         self.advance()
@@ -215,18 +234,22 @@ class Shard:
             self._run_step(now, self._replica.on_advance(now))
 
     def _run_step(self, now: Monotonic, step: interface.ReplicaStep) -> None:
-        for action in step.actions:
-            self._perform(action)
+        if step.actions:
+            self._perform(step.actions)
         if self._context.idle.update(now, self.view.shard_id, self._replica):
             self._set_timer(None)
         elif step.next_wake is not None and (self._wake_at is None or step.next_wake < self._wake_at):
             # An early wake-up is harmless, and cheaper than moving the timer at every step.
             self._set_timer(step.next_wake)
-        if self._queue is not None:
-            self._queue.start()
-        self._publish_state()
+        if self._replica is not None and (summary := (self._replica.summary, self.view)) != self._summary:
+            self._summary = summary
+            self._publish_state()
 
     def _publish_state(self) -> None:
+        if self._replica is None:
+            self._summary = None
+        elif self._queue is not None:
+            self._queue.patience = 1 if self._replica.is_primary else BACKUP_PATIENCE
         if self._replica is not None and (view := self._replica.view) is not None and view.epoch > self.view.epoch:
             self.view = view  # A direct handoff (replication/handoff.py) arrives before its assignment.
         current = (self.view.epoch, self.view.role, self.state, self._primary_id)
@@ -248,22 +271,24 @@ class Shard:
             delay_s = max(0.0, wake - self._context.clock.monotonic())
             self._timer = self._loop.call_later(delay_s, self._on_timer)
 
-    def _perform(self, action: interface.ReplicaAction) -> None:
-        match action:
-            case interface.SendToPeer(node_id, message, is_response):
-                self._context.send(node_id, message, is_response)
-            case interface.Settle(token, sequence, error):
-                self._settle(token, sequence, error)
-            case interface.ReportReplica():
-                if action.progress is Progress.LOST and not self._is_lost:
-                    self._is_lost = True
-                    _log.warning("shard %d: this replica is lost: %s", self.view.shard_id, action.reason)
-                self._report(action)
-            case interface.ReadChunk():
-                self._read_chunk(action, self._context.copy_rate.reserve(self._loop.time(), CHUNK_BYTES))
-            case _:
-                assert self._queue is not None, "a replica has a store"
-                self._queue.put(action)
+    def _perform(self, actions: Sequence[interface.ReplicaAction]) -> None:
+        for action in actions:
+            match action:
+                case interface.Settle(token, sequence, error):
+                    self._settle(token, sequence, error)
+                case interface.SendToPeer(node_id, message, is_response):
+                    self._context.send(node_id, message, is_response)
+                case interface.ReportReplica():
+                    if action.progress is Progress.LOST and not self._is_lost:
+                        self._is_lost, self._summary = True, None
+                        _log.warning("shard %d: this replica is lost: %s", self.view.shard_id, action.reason)
+                    self._report(action)
+                case interface.ReadChunk():
+                    self._read_chunk(action, self._context.copy_rate.reserve(self._loop.time(), CHUNK_BYTES))
+                case _:
+                    assert self._queue is not None, "a replica has a store"
+                    self._queue.put(action)
+                    self._queue.start()
 
     def _settle(self, token: int, sequence: int, error: CoordinatorError | None) -> None:
         future = self._waiting.pop(token, None)
@@ -288,14 +313,16 @@ class Shard:
         )
         self._context.report(report)
 
-    def _on_store(self, event: StoreDone | StoreFailed) -> None:
+    def _on_store(self, event: StoreDone | StoreFailed | Flushed) -> None:
         if isinstance(event, StoreFailed):
             _log.warning("shard %d: %s", self.view.shard_id, event.error)
             if isinstance(event.error, CorruptData) and self.integrity.report_corruption(event.error):
                 return
-        elif event.chunk is not None:
+            self.feed(event)
+            return
+        if isinstance(event, StoreDone) and event.chunk is not None:
             self._context.copy_rate.refund(CHUNK_BYTES - len(event.chunk.rows))
-        self.feed(event)
+        self.take(event)
 
     def _active_queue(self) -> StoreQueue | None:
         return self._queue if self.is_open and not self._is_lost else None
@@ -388,14 +415,14 @@ class Shard:
         return self._replica is not None and self._replica.may_read(self._context.clock.monotonic())
 
     async def barrier(self) -> None:
-        await self._request(lambda token: interface.Barrier(token))
+        await self._request(interface.Barrier(next(self._tokens)))
 
     def submit(self, payload: bytes) -> asyncio.Future[int]:
         clock, newest_ms = self._context.clock, self._queue.buffer.newest_ms if self._queue is not None else 0
         time_ms = self._record_time.next_ms(clock.monotonic(), clock.wall_ms(), newest_ms)
-        return self._request(lambda token: interface.Submit(token, payload, time_ms))
+        return self._request(interface.Submit(next(self._tokens), payload, time_ms))
 
-    def _request(self, make_event: Callable[[int], interface.ReplicaEvent]) -> asyncio.Future[int]:
+    def _request(self, event: interface.Submit | interface.Barrier) -> asyncio.Future[int]:
         future: asyncio.Future[int] = self._loop.create_future()
         if self._replica is None or not self._replica.is_serving:
             endpoint = self.primary
@@ -409,10 +436,9 @@ class Shard:
                 )
             )
             return future
-        token = next(self._tokens)
-        self._waiting[token] = future
-        if isinstance(event := make_event(token), interface.Submit):
-            self._replica.submit(self._context.clock.monotonic(), event)
+        self._waiting[event.token] = future
+        if isinstance(event, interface.Submit):
+            self._replica.take(self._context.clock.monotonic(), event)
             self._context.commits.defer_until_turn(self.advance)
         else:
             self.feed(event)

@@ -250,7 +250,7 @@ def _admit(
     counted = [mutation for mutation in mutations if mutation.key < JOURNAL_PREFIX]
     puts = [mutation for mutation in counted if mutation.HasField("put")]
     bytes_put = sum(item_bytes(mutation.key, mutation.put) for mutation in puts) + max(0, log_bytes)
-    size, log_rows = reader.size(user), logs.stored_size(totals)
+    size, log_rows = reader.size(user, is_exact=False), logs.stored_size(totals)
     bound = UserSize(
         size.keys - log_rows.keys + len(puts) + sum(other.keys_put for other in pending),
         size.bytes - log_rows.bytes + (totals.live_bytes if totals else 0) + bytes_put

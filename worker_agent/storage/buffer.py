@@ -1,7 +1,9 @@
 """A store's recent writes, held in memory until they are flushed to SQLite in one transaction.
 
 A transaction for one record costs about 600 microseconds of CPU time; in a batch, a record costs about 40. Records are
-therefore made durable in the commit log (commit_loop.py) and applied here, and readers see the buffer over the store.
+therefore made durable in the commit log (commit_loop.py) and kept here. Applying them only moves a position. They are
+decoded when somebody reads, which on a backup is rare, and readers then see their rows over the store's. Sizes and
+digests need the rows that they replace, so those are left to the flush.
 
 The buffer holds final values, not differences, so reads are correct before, during and after a flush. It must be
 flushed and cleared before anything else changes the store's log or rows. queue.py ensures that.
@@ -15,16 +17,14 @@ from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
-from worker_agent.storage.codec import add_digests, row_digest
 from worker_agent.storage.database import BULK_RECORD_BYTES
-from worker_agent.storage.files import corruption_error
-from worker_agent.storage.interface import Digest, LogRecord, StateItem, StorePosition, StoreStats, UserSize
+from worker_agent.storage.interface import LogRecord, StateItem, StorePosition, UserSize
 from worker_agent.storage.reader import StoreReader
 from worker_agent.storage.store import ShardStore
 
 BATCH_RECORDS_MAX = 256
 BATCH_BYTES_MAX = 256 << 10
-"""Larger appends and applies bypass the buffer. They would stall the event loop, and are worth a transaction."""
+"""Larger appends bypass the buffer. They would stall the event loop, and are worth a transaction."""
 BUFFER_RECORDS_MAX = 1_024
 BUFFER_BYTES_MAX = 1 << 20
 """A buffer is flushed at either limit, because the shard's writes wait for the whole flush."""
@@ -38,13 +38,15 @@ def is_small_batch(records: Sequence[LogRecord]) -> bool:
 
 @dataclass(slots=True)
 class _User:
-    """A user's totals, and the rows and request ids written since the last flush."""
+    """The rows and request ids that a user has written since the last flush."""
 
-    keys: int
-    size_bytes: int
     rows: dict[str, tuple[int, bytes | None]] = field(default_factory=dict)
     """Version and value by key. A deleted key has no value."""
     requests: dict[str, int] = field(default_factory=dict)
+    keys: int = 0
+    size_bytes: int = 0
+    """The count and size of the rows that have a value. Keys are counted at their longest encoding."""
+    stored_size: UserSize | None = None
     absent: set[str] = field(default_factory=set)
     """Keys that the store was found to lack. Every write asks for some, such as the user's generation."""
 
@@ -60,44 +62,71 @@ class WriteBuffer:
         """Latest time of any applied record."""
         self.is_dirty = False
         """Whether there is anything to flush."""
-        self.has_bulk = False
-        """Whether a large record has been applied, which should be flushed without waiting for more."""
-        self.added_users = 0
-        self._added_bytes = 0
-        self._digest = store.digest()
+        self.bulk_sequence = 0
+        """The first large record, which should be flushed once it is applied, without waiting for more; or 0."""
         self._records: list[LogRecord] = []
         """The end of the log, including every record that the store lacks."""
         self._record_bytes = 0
         self._users: dict[str, _User] = {}
+        self._decoded = self.position.applied
+        """`_users` has the records up to here."""
         self._reader: BufferedReader | None = None
+        self._added = (0, 0, 0, 0)
+        """An applied position, and the users, rows and bytes that the buffer adds to the store there."""
 
     @property
-    def is_full(self) -> bool:
-        """Whether the buffer should be flushed now."""
-        return len(self._records) >= BUFFER_RECORDS_MAX or self._record_bytes >= BUFFER_BYTES_MAX
+    def share_used(self) -> float:
+        """The buffer should be flushed at 1."""
+        return max(len(self._records) / BUFFER_RECORDS_MAX, self._record_bytes / BUFFER_BYTES_MAX)
 
     def reader(self) -> BufferedReader:
-        """Return the shared reader, opening it on first use."""
+        """Return the shared reader, opening it on first use. It sees what has been applied so far."""
         if self._reader is None:
-            self._reader = BufferedReader(self.store.reader(), self._users, self.position.applied)
+            self._reader = BufferedReader(self.store.reader(), self._users)
+        if self._decoded < (applied := self.position.applied):
+            first = self._records[0].sequence
+            for record in self._records[self._decoded + 1 - first : applied + 1 - first]:
+                self._decode(record)
+            self._decoded = applied
+        self._reader.buffered_until = applied
         return self._reader
 
-    def add_to_stats(self, stored: StoreStats) -> StoreStats:
-        """Add the buffered users, rows and bytes to the store's statistics."""
-        if not self.is_dirty:
-            return stored
-        return replace(
-            stored,
-            users=stored.users + self.added_users,
-            rows=self._digest.rows,
-            bytes=stored.bytes + self._added_bytes,
-        )
+    def _decode(self, record: LogRecord) -> None:
+        change = replication_pb2.Effects.FromString(record.payload)
+        if (user := self._users.get(change.user)) is None:
+            user = self._users[change.user] = _User()
+        for effect in change.effects:
+            key, value = effect.key, effect.value if effect.HasField("value") else None
+            if (old := user.rows.get(key)) and old[1] is not None:
+                user.keys -= 1
+                user.size_bytes -= 4 * len(key) + len(old[1])
+            if value is not None:
+                user.keys += 1
+                user.size_bytes += 4 * len(key) + len(value)
+            user.rows[key] = record.sequence, value
+        if change.request_id:
+            user.requests[change.request_id] = record.sequence
+
+    def added(self) -> tuple[int, int, int]:
+        """Return the users, rows and bytes that a flush would add to the store. Raises the reader's errors."""
+        if self._added[0] != self.position.applied:
+            sizes = self.reader().sizes(self._users).values()
+            users = sum((new.keys > 0) - (old.keys > 0) for old, new in sizes)
+            rows, size_bytes = (
+                sum(new.keys - old.keys for old, new in sizes),
+                sum(new.bytes - old.bytes for old, new in sizes),
+            )
+            self._added = self.position.applied, users, rows, size_bytes
+        return self._added[1:]
 
     def append(self, records: Sequence[LogRecord]) -> None:
         """Add records that are durable in the commit log."""
         self.store.mark_logged(records[-1])
         self._records += records
-        self._record_bytes += sum([len(record.payload) for record in records])
+        for record in records:
+            self._record_bytes += len(record.payload)
+            if len(record.payload) >= BULK_RECORD_BYTES:
+                self.bulk_sequence = self.bulk_sequence or record.sequence
         old, last = self.position, records[-1]
         self.position = StorePosition(
             old.epoch_seen, old.first, last.sequence, last.epoch, old.applied, old.applied_epoch, is_complete=True
@@ -109,63 +138,34 @@ class WriteBuffer:
         index = first - self._records[0].sequence if self._records else -1
         return self._records[index:] if index >= 0 else []
 
-    def apply(self, up_to: int) -> Digest | None:
-        """Apply the log through `up_to`, without tombstones. Returns None if the store has to do it instead.
-
-        Raises the reader's errors or DecodeError, and then changes nothing.
-        """
+    def apply(self, up_to: int) -> bool:
+        """Apply the log through `up_to`, without tombstones. Returns False if the store has to do it instead."""
         old = self.position
         if up_to <= old.applied:
-            return self._digest
+            return True
         records = self.records_from(old.applied + 1)[: up_to - old.applied]
-        if not records or up_to > old.last or not is_small_batch(records):
-            return None
-        changes = [replication_pb2.Effects.FromString(record.payload) for record in records]
-        stored = self._load(changes)
-        digest, rows = self._digest.value, self._digest.rows
-        for record, change in zip(records, changes, strict=True):
-            user = self._users[change.user]
-            keys_before, bytes_before = user.keys, user.size_bytes
-            digest += _apply_change(user, record.sequence, change, stored)
-            rows += user.keys - keys_before
-            self.added_users += (user.keys > 0) - (keys_before > 0)
-            self._added_bytes += user.size_bytes - bytes_before
-            self.newest_ms = max(self.newest_ms, record.time_ms)
-            self.has_bulk |= len(record.payload) >= BULK_RECORD_BYTES
+        if not records or up_to > old.last:
+            return False
+        self.newest_ms = max(self.newest_ms, *[record.time_ms for record in records])
         self.position = StorePosition(
             old.epoch_seen, old.first, old.last, old.last_epoch, up_to, records[-1].epoch, is_complete=True
         )
-        self._digest, self.is_dirty = Digest(up_to, add_digests(digest, 0), rows), True
+        self.is_dirty = True
         self.store.mark_applied(up_to)
-        self.reader().buffered_until = up_to
-        return self._digest
-
-    def _load(self, changes: Iterable[replication_pb2.Effects]) -> dict[tuple[str, str], tuple[int, int]]:
-        """Load the totals of new users, and return the value length and digest of the stored rows to be replaced."""
-        wanted: list[tuple[str, str]] = []
-        for change in changes:
-            user = self._users.get(name := change.user)
-            keys = [effect.key for effect in change.effects]
-            wanted += [(name, key) for key in keys or [""] if user is None or key not in user.rows]
-        sizes, rows = self.store.reader().describe_rows(wanted)
-        for name, _ in wanted:
-            if name not in self._users:
-                self._users[name] = _User(*sizes.get(name, (0, 0)))
-        return rows
+        return True
 
     def flush(self) -> None:
         """Write the buffer to the store durably. Blocks. Call `clear` afterwards, on the reader's thread."""
         if self.is_dirty:
             self.store.write_back(self._records, self.position.applied)
             self.store.release_memory()
-            if self.store.digest() != self._digest:
-                raise corruption_error(self.store.path, "the flushed rows do not match their checksum")
 
     def clear(self) -> None:
         """Forget what was flushed."""
         self._users.clear()
-        self.has_bulk = False
-        self.is_dirty, self.added_users, self._added_bytes, self._record_bytes = False, 0, 0, 0
+        if self.bulk_sequence <= self.position.applied:
+            self.bulk_sequence = 0
+        self.is_dirty, self._record_bytes = False, 0
         self.refresh(self.store)
 
     def refresh(self, store: ShardStore) -> None:
@@ -178,33 +178,8 @@ class WriteBuffer:
             return
         is_same_log = (stored.last, stored.last_epoch) == (old.last, old.last_epoch)
         self._records = [record for record in self._records if is_same_log and record.sequence > stored.applied]
-        self.position, self._digest, self.newest_ms = stored, store.digest(), store.newest_ms
-
-
-def _apply_change(
-    user: _User, version: int, change: replication_pb2.Effects, stored: dict[tuple[str, str], tuple[int, int]]
-) -> int:
-    """Apply one record to a user, and return the difference in the digest."""
-    name, digest = change.user.encode(), 0
-    for effect in change.effects:
-        key, value = effect.key, effect.value if effect.HasField("value") else None
-        encoded = key.encode()
-        if (row := user.rows.get(key)) is None:
-            replaced = stored.get((change.user, key))
-        else:
-            replaced = None if row[1] is None else (len(row[1]), row_digest(name, encoded, *row))
-        if replaced is not None:
-            user.keys -= 1
-            user.size_bytes -= len(encoded) + replaced[0]
-            digest -= replaced[1]
-        if value is not None:
-            user.keys += 1
-            user.size_bytes += len(encoded) + len(value)
-            digest += row_digest(name, encoded, version, value)
-        user.rows[key] = (version, value)
-    if change.request_id:
-        user.requests[change.request_id] = version
-    return digest
+        self.position, self.newest_ms = stored, store.newest_ms
+        self._decoded, self._added = stored.applied, (stored.applied, 0, 0, 0)
 
 
 class BufferedReader:
@@ -264,14 +239,31 @@ class BufferedReader:
 
     def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
         start = (key_hash(after) if after else from_hash, after)
-        emptied = {name for name, user in self._users.items() if not user.keys}
+        emptied = {name for name, user in self._users.items() if not user.keys and not self.size(name).keys}
         names = {*self._stored.users(after, limit + len(emptied), from_hash), *self._users} - emptied
         ordered = sorted((key_hash(name), name) for name in names)
         return [name for hashed, name in ordered if (hashed, name) > start][:limit]
 
-    def size(self, user: str) -> UserSize:
-        buffered = self._users.get(user)
-        return self._stored.size(user) if buffered is None else UserSize(buffered.keys, buffered.size_bytes)
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
+        if (buffered := self._users.get(user)) is None:
+            return self._stored.size(user)
+        if is_exact:
+            return self.sizes([user])[user][1]
+        stored = buffered.stored_size = buffered.stored_size or self._stored.size(user)
+        return UserSize(stored.keys + buffered.keys, stored.bytes + buffered.size_bytes)
+
+    def sizes(self, users: Iterable[str]) -> dict[str, tuple[UserSize, UserSize]]:
+        """Return the sizes of some buffered users: in the store, and with the buffer."""
+        rows = {name: self._users[name].rows for name in users}
+        with self.transaction():
+            stored, replaced = self._stored.describe_rows([(name, key) for name in rows for key in rows[name] or [""]])
+        sizes = {}
+        for name, own in rows.items():
+            old = UserSize(*stored.get(name, (0, 0)))
+            removed = [len(key.encode()) + replaced[name, key] for key in own if (name, key) in replaced]
+            added = [len(key.encode()) + len(value) for key, (_, value) in own.items() if value is not None]
+            sizes[name] = old, UserSize(old.keys + len(added) - len(removed), old.bytes + sum(added) - sum(removed))
+        return sizes
 
     def size_before(self, user: str, end_key: str) -> UserSize:
         rows = self._users[user].rows if user in self._users else {}
@@ -279,7 +271,7 @@ class BufferedReader:
         with self.transaction():
             stored = self._stored.size_before(user, end_key)
             _, replaced = self._stored.describe_rows([(user, key) for key in values])
-        removed = [len(key.encode()) + length for (_, key), (length, _) in replaced.items()]
+        removed = [len(key.encode()) + length for (_, key), length in replaced.items()]
         added = [len(key.encode()) + len(value) for key, value in values.items() if value is not None]
         return UserSize(stored.keys + len(added) - len(removed), stored.bytes + sum(added) - sum(removed))
 

@@ -35,7 +35,8 @@ from worker_agent.storage.store import ShardStore, StoreSettings
 
 LOG_BYTES = 8 << 20
 """Size of the ring. Flushes run back to back while more than half of it is in use."""
-FLUSH_AGE_S = 1.0
+FLUSH_AGE_S = 10.0
+"""A flush writes some twenty pages however little it has, and a checkpoint writes them again."""
 FLUSH_INTERVAL_S = 0.1
 """Otherwise one buffer older than FLUSH_AGE_S is flushed per interval, so the cost does not grow with the shards."""
 RETRY_DELAY_S = 1.0
@@ -48,6 +49,7 @@ class Committer(Protocol):
     """A store's queue, as the commit loop sees it."""
 
     store: ShardStore
+    patience: int
 
     def on_logged(self, error: BaseException | None) -> None:
         """Complete an append. StoreFull means that it was not written; after any other error it may have been."""
@@ -230,10 +232,14 @@ class CommitLoop:
                 return
 
     def _flush_oldest(self) -> None:
-        self._flush_timer = self._loop.call_later(FLUSH_INTERVAL_S, self._flush_oldest) if self._pins else None
+        self._flush_timer, now_s = None, self._loop.time()
         for committer, pin in self._pins.items():
-            if self._loop.time() - pin.since_s < FLUSH_AGE_S or committer.request_flush():
-                return
+            age_s = now_s - pin.since_s
+            if age_s < FLUSH_AGE_S or (age_s >= committer.patience * FLUSH_AGE_S and committer.request_flush()):
+                break
+        if self._pins:
+            delay_s = next(iter(self._pins.values())).since_s + FLUSH_AGE_S - now_s
+            self._flush_timer = self._loop.call_later(max(delay_s, FLUSH_INTERVAL_S), self._flush_oldest)
 
     async def close(self) -> None:
         """Delete the log unless a store still needs it, and stop the threads. Close all stores first."""

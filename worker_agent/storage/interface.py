@@ -129,8 +129,8 @@ class Reader(Protocol):
         """Return up to `limit` items with the given prefix that precede `before_key`, the last one first."""
         ...
 
-    def size(self, user: str) -> UserSize:
-        """Return a user's key count and total size."""
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
+        """Return a user's key count and total size, or unless `is_exact` an upper bound that is cheaper."""
         ...
 
     def size_before(self, user: str, end_key: str) -> UserSize:

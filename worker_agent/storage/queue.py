@@ -4,7 +4,7 @@ Small appends go to the worker's commit loop, and small applies to the store's b
 the store in a thread, after the buffer is flushed. That includes all writes during a copy and after a failure.
 
 Each success is reported as StoreDone. A failure drops all later operations, because they assumed that it would succeed.
-Chunk reads are the exception, since nothing depends on them. A failed flush is reported as a failed TryWrite.
+Chunk reads are the exception, since nothing depends on them. A flush is reported as Flushed, or as a failed TryWrite.
 
 Chunks are read concurrently with other operations, so writes never wait for them. A failed chunk read is retried in the
 main queue.
@@ -19,13 +19,14 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, assert_never, cast
 
 from coordinator.common.model.errors import CoordinatorError, CorruptData
 from worker_agent.replication import interface
-from worker_agent.replication.interface import StoreDone, StoreFailed
+from worker_agent.replication.interface import Flushed, StoreDone, StoreFailed
 from worker_agent.storage.buffer import WriteBuffer, is_small_batch
 from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.commit_loop import CommitLoop
@@ -69,10 +70,12 @@ class StoreQueue:
     """A store and its pending operations. Use only on the event loop, where `on_event` is also called."""
 
     def __init__(
-        self, store: ShardStore, commits: CommitLoop, on_event: Callable[[StoreDone | StoreFailed], None]
+        self, store: ShardStore, commits: CommitLoop, on_event: Callable[[StoreDone | StoreFailed | Flushed], None]
     ) -> None:
         self.store = store
         self.buffer = WriteBuffer(store)
+        self.patience = 1
+        """Multiplies the age and the size at which the buffer is flushed. A backup waits for its primary's digest."""
         self._commits = commits
         self._pool = commits.pools.stores
         self._on_event = on_event
@@ -85,7 +88,7 @@ class StoreQueue:
         self._has_failed = False
         """Set from a failed write until a direct append renews the log token, which invalidates what it left behind."""
         self._is_copying = False
-        self._wants_flush = False
+        self._wants_flush = self._is_flushing = False
         self._flush_retry_at = 0.0
         self._stats: StoreStats | None = None
         """The statistics of the database, until it changes."""
@@ -144,16 +147,21 @@ class StoreQueue:
 
     async def stats(self) -> StoreStats | None:
         """Return size statistics, or None if the query was dropped. An unchanged database is not queried again."""
-        # The median covers only flushed users, so flush if the buffer could move it noticeably.
-        is_skewed = abs(self.buffer.added_users) * 8 > self.store.user_count
-        if self._stats is None or is_skewed:
-            return await self.call(lambda store: self._query_stats(), flushes=is_skewed)
-        return self.buffer.add_to_stats(self._stats)
+        if self._stats is None and not await self.call(lambda store: self._query_stats(), flushes=False):
+            return None
+        # During a flush, the store may or may not have the buffer's rows.
+        if (stored := self._stats) and not self._is_flushing and self._is_readable:
+            with suppress(OSError, CoordinatorError):
+                users, rows, size_bytes = self.buffer.added()
+                if abs(users) * 8 <= stored.users:  # The median covers only flushed users.
+                    size_bytes += stored.bytes
+                    return replace(stored, users=stored.users + users, rows=stored.rows + rows, bytes=size_bytes)
+        return await self.call(lambda store: self._query_stats())
 
     def _query_stats(self) -> StoreStats:
         self._stats = self.store.stats()
         self.store.release_memory()
-        return self.buffer.add_to_stats(self._stats)
+        return self._stats
 
     def start(self) -> None:
         """Run the queued operations, beginning in the commit loop's next turn."""
@@ -209,7 +217,8 @@ class StoreQueue:
         running.set_result(None)
         if error is None:
             self.buffer.append(operation.records)
-            self._wants_flush |= self.buffer.is_full
+            self._wants_flush |= self.buffer.share_used >= self.patience
+            self.start()  # First, so that the replica runs once for this append and the apply behind it.
             if not self._is_closed:
                 self._on_event(StoreDone(operation, self.buffer.position))
         elif isinstance(error, StoreFull):
@@ -220,17 +229,16 @@ class StoreQueue:
         self.start()
 
     def _try_apply(self, operation: interface.ApplyLog) -> bool:
-        try:
-            digest = self.buffer.apply(operation.up_to)
-        except Exception:
-            return False  # The store repeats the attempt, and reports the error if it persists.
-        if digest is None:
+        buffer = self.buffer
+        if not buffer.apply(operation.up_to):
             return False
-        if self.buffer.is_dirty:
+        if buffer.is_dirty:
             self._commits.pin(self)
-        if self.buffer.has_bulk:
+        if (digest := self.store.digest()).sequence < operation.up_to and operation.needs_digest:
+            return False  # It comes back here after the flush.
+        if 0 < buffer.bulk_sequence <= operation.up_to:
             self.request_flush()
-        self._on_event(StoreDone(operation, self.buffer.position, digest))
+        self._on_event(StoreDone(operation, buffer.position, digest))
         return True
 
     # Flushes
@@ -244,14 +252,18 @@ class StoreQueue:
         return True
 
     def _flush(self) -> None:
+        self._is_flushing = True
         self._running = self._loop.run_in_executor(self._pool, self._timed, self.buffer.flush)
         self._running.add_done_callback(self._on_flushed)
 
     def _on_flushed(self, done: asyncio.Future[None]) -> None:
-        self._running, self._wants_flush, self._stats = None, False, None
+        self._running = self._stats = None
+        self._wants_flush = self._is_flushing = False
         if (error := done.exception()) is None:
             self.buffer.clear()
             self._commits.release(self)
+            if not self._is_closed:
+                self._on_event(Flushed(self.store.digest()))
         else:
             self._flush_retry_at = self._loop.time() + FLUSH_RETRY_S
             self._fail(interface.TryWrite(), error)

@@ -30,7 +30,7 @@ _SIZE = "SELECT keys, bytes, digest, proof FROM users WHERE hash = ? AND user = 
 _USERS = "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
 _DESCRIBE_ROWS = (
     "WITH wanted(number, hash, user, key) AS (VALUES {})"
-    " SELECT number, length(value), entries.digest, keys, bytes, users.digest, proof FROM wanted"
+    " SELECT number, length(value), keys, bytes, users.digest, proof FROM wanted"
     " LEFT JOIN users ON users.hash = wanted.hash AND users.user = wanted.user"
     " LEFT JOIN entries ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key"
 )
@@ -133,26 +133,26 @@ class StoreReader:
 
     def describe_rows(
         self, wanted: Sequence[tuple[str, str]]
-    ) -> tuple[dict[str, tuple[int, int]], dict[tuple[str, str], tuple[int, int]]]:
-        """Look up `(user, key)` pairs. Returns `(keys, bytes)` by user and `(value length, digest)` by live row."""
+    ) -> tuple[dict[str, tuple[int, int]], dict[tuple[str, str], int]]:
+        """Look up `(user, key)` pairs. Returns `(keys, bytes)` by user and the value's length by live row."""
         keys = [
             (number, user_hash(name := user.encode()), name, key.encode()) for number, (user, key) in enumerate(wanted)
         ]
         sizes, rows = {}, {}
         with translate_errors(self._path):
-            for number, length, digest, *size in execute_batched(self._connection, _DESCRIBE_ROWS, keys):
+            for number, length, *size in execute_batched(self._connection, _DESCRIBE_ROWS, keys):
                 if size[0] is not None and wanted[number][0] not in sizes:
                     self._check_size(keys[number][2], *size)
                     sizes[wanted[number][0]] = (size[0], size[1])
                 if length is not None:
-                    rows[wanted[number]] = (length, from_stored(digest))
+                    rows[wanted[number]] = length
         return sizes, rows
 
     def _check(self, user: bytes, key: bytes, version: int, value: bytes | None, digest: int) -> None:
         if row_digest(user, key, version, value) != from_stored(digest):
             raise corruption_error(self._path, f"key {key!r} of user {user!r} does not match its checksum")
 
-    def size(self, user: str) -> UserSize:
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         """Return a user's key count and total size."""
         name = user.encode()
         with translate_errors(self._path):

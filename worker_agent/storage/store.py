@@ -147,6 +147,7 @@ class ShardStore:
         self._mark_file = MarkFile(path)
         self._reader: StoreReader | None = None
         self._is_compact = False
+        self._digest: tuple[Meta | None, Digest] = None, Digest(0, 0, 0)
         try:
             with translate_errors(path):
                 connection = connect_writer(path)
@@ -246,7 +247,9 @@ class ShardStore:
 
     def digest(self) -> Digest:
         """Return the digest of the applied rows, without I/O."""
-        return Digest(self._meta.applied, from_stored(self._meta.digest), self._meta.rows)
+        if self._digest[0] is not (meta := self._meta):
+            self._digest = meta, Digest(meta.applied, from_stored(meta.digest), meta.rows)
+        return self._digest[1]
 
     def stats(self) -> StoreStats:
         """Return size statistics. Only the median needs a query, and it is cached until the rows change."""

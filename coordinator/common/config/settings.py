@@ -307,8 +307,8 @@ class WorkerSettings:
     gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
     """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
     peer_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
-    """Address at which other workers reach a shard worker, for replication and tasks. Empty means the gRPC address, with
-    a port that is 50 higher if that is fixed."""
+    """Address at which other workers reach a shard worker, for replication and tasks. Empty means the gRPC address,
+    with a port that is 50 higher if that is fixed."""
     grpc_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
     http_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""

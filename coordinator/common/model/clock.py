@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import NewType, Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NewType, Protocol
 
 from coordinator.common.model.errors import InvalidRequest
 
@@ -37,9 +39,10 @@ _fallback_s = time.perf_counter if sys.platform == "win32" else time.monotonic
 same in all processes, and includes suspend."""
 
 
-def monotonic_s() -> float:
-    """Return monotonic seconds, including time in suspend where the platform supports it."""
-    return _fallback_s() if _CLOCK_BOOTTIME is None else time.clock_gettime(_CLOCK_BOOTTIME)
+monotonic_s: Callable[[], float] = (
+    _fallback_s if _CLOCK_BOOTTIME is None else partial(time.clock_gettime, _CLOCK_BOOTTIME)
+)
+"""Return monotonic seconds, including time in suspend where the platform supports it."""
 
 
 class Clock(Protocol):
@@ -57,8 +60,8 @@ class Clock(Protocol):
 class SystemClock:
     """The clocks of the operating system."""
 
-    def monotonic(self) -> Monotonic:
-        return Monotonic(monotonic_s())
+    # Without a Python function in between, because a turn reads the clock a hundred times.
+    monotonic: Any = staticmethod(monotonic_s)
 
     def wall_ms(self) -> WallMs:
         return WallMs(time.time_ns() // 1_000_000)

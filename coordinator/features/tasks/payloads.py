@@ -22,7 +22,7 @@ _NUMPY = {"b": bool, "i": int, "u": int, "f": float}
 def to_json(value: object, *, converts_keys: bool = False) -> str:
     """Return a value as JSON text. Raises ValueError; see `to_plain`."""
     try:
-        text = _encode(to_plain(value, converts_keys=converts_keys))
+        text = _encode(value if isinstance(value, str) else to_plain(value, converts_keys=converts_keys))
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import replication_pb2
@@ -43,7 +43,7 @@ from worker_agent.replication.interface import (
     Submit,
 )
 from worker_agent.replication.replica import Replica
-from worker_agent.storage.interface import LogRecord
+from worker_agent.storage.interface import Digest, LogRecord
 
 if TYPE_CHECKING:
     from tests.sim.replica.world import World
@@ -94,6 +94,7 @@ class Hosted:
         self.view = view
         self.report: ReportReplica | None = None
         self.queue: deque[StoreOperation] = deque()
+        self._digest: Digest | None = None
         self._is_busy = False
         self._has_failed = False
         self._wake_s = float("inf")
@@ -164,6 +165,9 @@ class Hosted:
         end: StoreDone | StoreFailed
         try:
             end = perform(self.store, operation)
+            if isinstance(operation, ApplyLog) and not operation.needs_digest and self.worker.world.rng.random() < 0.7:
+                end = replace(end, digest=self._digest or end.digest)  # The write buffer has applied it.
+            self._digest = end.digest or (self._digest if isinstance(operation, AppendRecords) else None)
         except (CoordinatorError, KeyError) as error:
             self._has_failed = True
             end = StoreFailed(operation, error, self.store.position())

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from coordinator.common.model import HASH_SPACE
 from tests.unit.worker_agent.storage.test_store import record
-from worker_agent.replication.interface import AppendRecords, ApplyLog, StoreDone, StoreFailed, StoreOperation
+from worker_agent.replication.interface import AppendRecords, ApplyLog, Flushed, StoreDone, StoreFailed, StoreOperation
 from worker_agent.storage.commit_loop import LOG_BYTES, CommitLoop
 from worker_agent.storage.files import store_path
 from worker_agent.storage.pools import Pools
@@ -38,7 +38,11 @@ class QueuedStore:
         self.commits = commits
         self._events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
         store = ShardStore(self.path) if self.path.exists() else create_store(self.path, shard_id, 0, HASH_SPACE)
-        self.queue = StoreQueue(store, commits, self._events.put_nowait)
+        self.queue = StoreQueue(store, commits, self._on_event)
+
+    def _on_event(self, event: StoreDone | StoreFailed | Flushed) -> None:
+        if not isinstance(event, Flushed):
+            self._events.put_nowait(event)
 
     async def run(self, operation: StoreOperation) -> StoreDone:
         """Run an operation, and raise its error if it fails."""

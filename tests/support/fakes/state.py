@@ -79,7 +79,7 @@ class Rows:
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
         return [item for item in reversed(self.scan(user, "", prefix, 1 << 30)) if item.key < before_key][:limit]
 
-    def size(self, user: str) -> UserSize:
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         rows = self.users_of.get(user, {})
         return UserSize(len(rows), sum(len(item.key.encode()) + len(item.value) for item in rows.values()))
 

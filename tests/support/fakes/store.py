@@ -340,7 +340,7 @@ class ModelReader:
         name = user.encode()
         return self.store.disk().entries.get((user_hash(name), name), immutables.Map())
 
-    def size(self, user: str) -> UserSize:
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         items = self.scan(user, "", "", 1 << 30)
         return UserSize(len(items), sum(len(item.key.encode()) + len(item.value) for item in items))
 

@@ -75,7 +75,7 @@ class MemoryShard:
         earlier = reversed(self._keys[user][: bisect_left(self._keys[user], before_key)])
         return self.get(user, [key for key in earlier if key.startswith(prefix)][:limit])
 
-    def size(self, user: str) -> UserSize:
+    def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         return UserSize(len(self.rows[user]), self._bytes[user])
 
     def size_before(self, user: str, end_key: str) -> UserSize:

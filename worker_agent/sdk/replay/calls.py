@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
@@ -110,13 +110,19 @@ class Replay:
         _work.set(None)  # In AppTester, a child's task starts with its parent's variables.
         self._is_shared = invocation.is_shared
         self._admitted_items = self._lazy_chars = 0
-        self._reads = Reads()
-        self._committed = Committed()
         self._logs = current_logs.get()
         self._root = Scope(current_caller())
         self._error: BaseException | None = None
         """Ends the attempt even if the handler catches it."""
         self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
+
+    @cached_property
+    def _reads(self) -> Reads:
+        return Reads()
+
+    @cached_property
+    def _committed(self) -> Committed:
+        return Committed()
 
     async def load(self) -> None:
         """Read the journal, before the handler starts."""
@@ -193,7 +199,7 @@ class Replay:
         tokens: tuple[Any, ...] = (
             _current.set((self, scope)),
             current_paths.set(self.files.paths),
-            current_throttles.set(tuple(each.throttles for each in scope.chain())),
+            current_throttles.set(scope.throttle_lists()),
             started_tasks.set(None if scope.parent else self.branches.tasks),
         )
         try:
@@ -216,7 +222,7 @@ class Replay:
         """Raise what the current step or the handler must not outlive, in case it was caught."""
         if self._error:
             raise self._error
-        if raised := [each for each in self.scope.throttles if each.__traceback__]:
+        if (throttles := self.scope.throttles) and (raised := [each for each in throttles if each.__traceback__]):
             raise max(raised, key=lambda each: each.delay_s)
 
     def abort(self, error: BaseException) -> None:
@@ -490,7 +496,10 @@ class Replay:
         try:
             with self._enter(step):
                 try:
-                    async with self.files.step(call.details) if has_files else nullcontext():
+                    if has_files and self.files.is_recording:
+                        async with self.files.step(call.details):
+                            value = await function()
+                    else:
                         value = await function()
                 except Exception as error:
                     self.check()
@@ -751,7 +760,8 @@ class Replay:
 
     async def finish(self) -> None:
         """Complete the journal after the handler has returned."""
-        await self._verify()
+        if not self.changes.is_empty or self.commits_passed:
+            await self._verify()
         await self.waits.finish()
         self._output.retract_unclaimed()
         self.journal.unsent = [each for each in self.journal.unsent if each.role != "read" and each.kind != "value"]

@@ -11,6 +11,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cached_property
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from worker_agent.sdk.replay.identity import PATH_STAND_IN
@@ -48,10 +49,18 @@ class StepFiles:
         self._fail = fail
         self._recorder: Recorder | None = None
         self._running: dict[object, Recorder] = {}
-        self._lock = asyncio.Lock()
         self._mark = ""
         """The version from which the next step to end records its changes."""
         self._number = 0
+
+    @cached_property
+    def _lock(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @property
+    def is_recording(self) -> bool:
+        """Whether a workspace is open."""
+        return self._recorder is not None
 
     @contextmanager
     def recording(self, recorder: Recorder, path: str) -> Iterator[None]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache, partial
-from types import CodeType, ModuleType
+from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
 from coordinator.features.tasks.payloads import to_plain
@@ -21,6 +21,7 @@ from worker_agent.sdk.replay.journal import Role
 _ENCODER = json.JSONEncoder(sort_keys=True)
 _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
 """A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
+_SCALARS = (str, int, bool, NoneType)
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 """Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
 
@@ -36,6 +37,8 @@ class Identity(NamedTuple):
     is_opaque: bool = False
     """Whether it has other inputs, so that only the order of calls tells equal ones apart."""
     role: Role = "effect"
+    is_constant: bool = False
+    """Whether the inputs that it covers are immutable."""
 
 
 def digest(value: object) -> str:
@@ -55,8 +58,8 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
     while isinstance(function, partial):
         args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
         function = function.func
-    is_opaque = _hides_inputs(function)
-    if inspect.isfunction(function) and "<" in function.__qualname__:  # As in `lambda order=order: ...`.
+    is_opaque, is_constant = _hides_inputs(function), True
+    if isinstance(function, FunctionType) and "<" in function.__qualname__:  # As in `lambda order=order: ...`.
         args, kwargs = (*args, *(function.__defaults__ or ())), {**(function.__kwdefaults__ or {}), **kwargs}
 
     def hide(value: object) -> str:
@@ -65,22 +68,27 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
         return _name(value)
 
     def show(value: object) -> Any:
+        nonlocal is_constant
+        if (kind := type(value)) in _SCALARS and (kind is not int or value.bit_length() < 64):  # type: ignore[attr-defined]
+            return kind.__name__, value
+        is_constant = False
         try:
             return type(value).__name__, to_plain(value, converts_keys=True, unknown=hide)
         except (ValueError, TypeError, RecursionError):
             return hide(value)
 
-    inputs = [name, _name(function), [show(each) for each in args], {key: show(each) for key, each in kwargs.items()}]
+    inputs = [name, _name(function), [*map(show, args)], dict(zip(kwargs, map(show, kwargs.values()), strict=True))]
     is_model = _MODEL_MODULES.fullmatch(getattr(function, "__module__", None) or "")
-    return Identity(name, digest(inputs), is_opaque, "model" if is_model else "effect")
+    return Identity(name, digest(inputs), is_opaque, "model" if is_model else "effect", is_constant)
 
 
 def _name(value: Any) -> str:
     """Name a function or a value's type. A lambda or local function is told from its neighbours by its source."""
-    name = str((value if inspect.isroutine(value) or isinstance(value, type) else type(value)).__name__)
-    if inspect.isfunction(value) and "<" in getattr(inner := inspect.unwrap(value), "__qualname__", ""):
-        return name + _source(inner.__code__, inner.__code__.co_filename) if inspect.isfunction(inner) else name
-    return name
+    if not isinstance(value, FunctionType):
+        return str((value if inspect.isroutine(value) or isinstance(value, type) else type(value)).__name__)
+    inner = inspect.unwrap(value) if hasattr(value, "__wrapped__") else value
+    is_local = isinstance(inner, FunctionType) and "<" in inner.__qualname__
+    return value.__name__ + _source(inner.__code__, inner.__code__.co_filename) if is_local else value.__name__
 
 
 @lru_cache(4096)
@@ -115,7 +123,7 @@ def _functions(text: str) -> dict[tuple[str, int], list[Any]]:
 
 
 def _hides_inputs(function: Callable[..., Any]) -> bool:
-    if inspect.isfunction(function):
+    if isinstance(function, FunctionType):
         return bool(function.__closure__ or function.__name__ == "<lambda>")
     if inspect.isbuiltin(function):
         return not isinstance(function.__self__, ModuleType | None)

@@ -14,6 +14,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
@@ -63,7 +64,6 @@ class Inbox:
         self._decode = decode
         self.is_starting = True
         """Until the handler has been called. It stays set for a plain one, whose thread cannot be stopped."""
-        self._taking = asyncio.Lock()
         self._known_ids: list[str] = []
         self._taken_at = -1
         """How many commit points preceded the last take."""
@@ -75,6 +75,10 @@ class Inbox:
         self._interruption: tuple[str, bool] | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._stopping: asyncio.Future[None] | None = None
+
+    @cached_property
+    def _taking(self) -> asyncio.Lock:
+        return asyncio.Lock()
 
     async def take(self, name: str) -> list[PendingMessage]:
         """See `Context.take_pending`."""

@@ -38,6 +38,10 @@ class Scope:
             yield scope
             scope = scope.parent
 
+    def throttle_lists(self) -> tuple[list[Throttled], ...]:
+        """Return the `throttles` of this scope and of those around it."""
+        return (self.throttles, *self.parent.throttle_lists()) if self.parent else (self.throttles,)
+
     def next_path(self, digest: str) -> str:
         """Count a call, and return its path."""
         count = self.occurrences[digest] = self.occurrences.get(digest, 0) + 1

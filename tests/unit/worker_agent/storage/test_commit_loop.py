@@ -97,8 +97,9 @@ async def test_buffered_store_matches_a_plain_store(tmp_path: Path, seed: int) -
                     plain.append(records)
                     await store.run(AppendRecords(records))
                 elif kind < 20:
-                    done = await store.run(ApplyLog(sequence, kind == 11))
-                    assert done.digest == plain.apply(sequence, keeps_tombstones=kind == 11)
+                    done = await store.run(ApplyLog(sequence, kind == 11, needs_digest=kind == 12))
+                    digest = plain.apply(sequence, keeps_tombstones=kind == 11)
+                    assert done.digest == digest or kind not in (11, 12)
                 elif kind == 20:
                     plain.truncate(sequence)
                     await store.run(TruncateLog(sequence))
