@@ -20,6 +20,7 @@ from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.drivers.replica import perform
 from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
+    AppendRecords,
     ApplyLog,
     Assigned,
     Barrier,
@@ -165,7 +166,7 @@ class Hosted:
         end: StoreDone | StoreFailed
         try:
             end = perform(self.store, operation)
-            if isinstance(operation, ApplyLog) and not operation.needs_digest and self.worker.world.rng.random() < 0.7:
+            if isinstance(operation, ApplyLog) and not operation.needs_digest and self.worker._rng.random() < 0.7:
                 end = replace(end, digest=self._digest or end.digest)  # The write buffer has applied it.
             self._digest = end.digest or (self._digest if isinstance(operation, AppendRecords) else None)
         except (CoordinatorError, KeyError) as error:

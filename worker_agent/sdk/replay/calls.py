@@ -760,7 +760,7 @@ class Replay:
 
     async def finish(self) -> None:
         """Complete the journal after the handler has returned."""
-        if not self.changes.is_empty or self.commits_passed:
+        if not self.changes.is_empty:
             await self._verify()
         await self.waits.finish()
         self._output.retract_unclaimed()
