@@ -358,11 +358,13 @@ class Backup:
         core, disk = self._core, self._disk
         if now >= core.blocked_until:
             core.persist_epoch()
-            if not core.may_be_unassigned:
+            if self._next_epoch and not core.may_be_unassigned:
                 core.prepare_epoch(self._next_epoch)
             self._write()
-            core.try_store(now, has_writes=bool(self._pending))
-        self._acknowledge_handoff()
+            if core.block_reason:
+                core.try_store(now, has_writes=bool(self._pending))
+        if self._owes_handoff_ack:
+            self._acknowledge_handoff()
         self._update_freshness()
         self._compare_digests()
         if self._probe_us is not None:

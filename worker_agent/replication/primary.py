@@ -126,6 +126,20 @@ class Primary:
         is_written = self.state is State.SERVING and self._disk.position.last == self._tail.last
         return is_written and self.streams.durable() <= self.streams.committed
 
+    @property
+    def has_applied_all(self) -> bool:
+        """Whether all committed records are applied, and only their writers were waiting for that."""
+        return self._is_plain and self.streams.committed == self._disk.position.applied
+
+    @property
+    def _is_plain(self) -> bool:
+        """Whether it serves in a durable epoch, with no move, barrier or failure in progress."""
+        view, core = self.view, self._core
+        if self.state is not State.SERVING or view.joining or view.handoff_to or view.is_sealed or self._barriers:
+            return False
+        is_durable = self.streams.epoch == view.epoch and core.epoch_seen <= self._disk.position.epoch_seen
+        return is_durable and not core.block_reason and self._pumped_at >= core.blocked_until
+
     def needs_only_leases(self, now: Monotonic) -> bool:
         """Return True if nothing but lease renewals is due until the next event."""
         core, last = self._core, self._tail.last
@@ -306,6 +320,11 @@ class Primary:
         if now - self._pumped_at > core.settings.lag_timeout_s / 2:
             streams.suspend_lag_detection(now)
         self._pumped_at = now
+        if self._is_plain:
+            self._write()
+            streams.pump(now)
+            self._commit(now)
+            return
         if now >= core.blocked_until:
             core.persist_epoch()
             self._write()

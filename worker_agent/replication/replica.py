@@ -206,13 +206,10 @@ class Replica:
             case StoreDone():
                 was_blocked = bool(core.block_reason)
                 self._on_store_done(now, event)
-                if (
-                    isinstance(role, Primary)
-                    and isinstance(event.operation, AppendRecords)
-                    and not was_blocked
-                    and role.awaits_acks
-                ):
-                    return False
+                if isinstance(role, Primary) and not was_blocked:
+                    if isinstance(event.operation, AppendRecords):
+                        return not role.awaits_acks
+                    return not (isinstance(event.operation, ApplyLog) and role.has_applied_all)
             case PeerMessage():
                 self._on_message(now, event)
                 if (

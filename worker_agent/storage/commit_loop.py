@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -87,7 +88,7 @@ class CommitLoop:
         self._pins: dict[Committer, _Pin] = {}
         """Stores with unflushed writes, oldest first."""
         self._waiting: list[tuple[Committer, Entry]] = []
-        self._deferred: dict[Callable[[], None], None] = {}
+        self._deferred: OrderedDict[Callable[[], None], None] = OrderedDict()
         self._next_turn: dict[Callable[[], None], None] = {}
         self._is_scheduled = False
         self._writing: asyncio.Future[None] | None = None
@@ -110,7 +111,7 @@ class CommitLoop:
     async def _create(self) -> None:
         self._create_at_s = self._loop.time() + RETRY_DELAY_S
         try:
-            await self._loop.run_in_executor(self.pools.commits, self._replace_file)
+            await self.pools.commits.run(self._replace_file)
             self._is_usable = True
         except (OSError, StoreFull) as error:
             _log.debug("cannot create the commit log: %s", error)
@@ -127,7 +128,8 @@ class CommitLoop:
     def defer(self, callback: Callable[[], None]) -> None:
         """Call `callback` soon, once. Any appends that it makes join the next turn."""
         self._deferred[callback] = None
-        self._schedule()
+        if not self._is_scheduled:
+            self._schedule()
 
     def defer_until_turn(self, callback: Callable[[], None]) -> None:
         """Like `defer`, but wait for the sync in progress, so that the turn's records also share their frames."""
@@ -152,9 +154,7 @@ class CommitLoop:
 
     def _turn(self) -> None:
         while self._deferred:
-            deferred, self._deferred = self._deferred, {}
-            for callback in deferred:
-                self._isolate(callback)
+            self._isolate(self._deferred.popitem(last=False)[0])
         self._is_scheduled = False
         if self._waiting and self._writing is None:
             batch, self._waiting = self._waiting, []
@@ -181,7 +181,7 @@ class CommitLoop:
         for committer, _ in batch:
             self.pin(committer)
         self._head += len(frame)
-        self._writing = self._loop.run_in_executor(self.pools.commits, self._file.write, start % self._log_bytes, frame)
+        self._writing = self.pools.commits.run(self._file.write, start % self._log_bytes, frame)
         self._writing.add_done_callback(partial(self._on_written, batch))
 
     def _on_written(self, batch: Sequence[tuple[Committer, Entry]], done: asyncio.Future[None]) -> None:
@@ -219,7 +219,7 @@ class CommitLoop:
         self._is_usable = False
         path = committer.store.path
         try:
-            await self._loop.run_in_executor(self.pools.commits, link_commit_log, self._path, path)
+            await self.pools.commits.run(link_commit_log, self._path, path)
         except OSError as error:
             _log.error("cannot link the commit log to %s; shards sync separately until a restart: %s", path, error)
         else:

@@ -7,12 +7,16 @@ they run. It does not get the lowest priority, because it may be preempted while
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any
 
 STORE_THREADS = 8
 COPIES_NICE = 10
@@ -32,11 +36,50 @@ def _lower_priority() -> None:
             os.setpriority(os.PRIO_PROCESS, thread_id, os.getpriority(os.PRIO_PROCESS, thread_id) + COPIES_NICE)
 
 
+class SerialThread:
+    """One thread for calls from an event loop. A hand-over takes a tenth of the Python calls of an executor's."""
+
+    def __init__(self, name: str) -> None:
+        self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[..., object], Any] | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
+        self._is_started = False
+
+    def run(self, function: Callable[..., object], *arguments: object) -> asyncio.Future[Any]:
+        """Call a function after the earlier ones, and return a future for its outcome."""
+        if not self._is_started:
+            self._is_started = True
+            self._thread.start()
+        self._calls.put((future := asyncio.get_running_loop().create_future(), function, arguments))
+        return future
+
+    def shutdown(self) -> None:
+        """Wait for the calls so far, and stop the thread."""
+        if self._is_started:
+            self._calls.put(None)
+            self._thread.join()
+
+    def _serve(self) -> None:
+        while call := self._calls.get():
+            future, function, arguments = call
+            outcome: tuple[Callable[[Any], None], object]
+            try:
+                outcome = future.set_result, function(*arguments)
+            except Exception as error:
+                outcome = future.set_exception, error
+            with suppress(RuntimeError):  # The loop has been closed.
+                future.get_loop().call_soon_threadsafe(_resolve, future, *outcome)
+
+
+def _resolve(future: asyncio.Future[Any], setter: Callable[[Any], None], outcome: object) -> None:
+    if not future.cancelled():
+        setter(outcome)
+
+
 @dataclass(frozen=True, slots=True)
 class Pools:
     """One executor per kind of work, so that no kind queues behind another."""
 
-    commits: Executor = field(default_factory=lambda: ThreadPoolExecutor(1, "commits"))
+    commits: SerialThread = field(default_factory=lambda: SerialThread("commits"))
     """Writes the commit log."""
     stores: Executor = field(default_factory=lambda: ThreadPoolExecutor(STORE_THREADS, "store"))
     """Runs flushes and other operations on open stores."""

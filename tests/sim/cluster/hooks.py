@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ from worker_agent.shards import host, retained, shard
 from worker_agent.state.routing import Router
 from worker_agent.storage.buffer import WriteBuffer
 from worker_agent.storage.interface import LogRecord
+from worker_agent.storage.pools import SerialThread
 from worker_agent.storage.store import ShardStore
 
 if TYPE_CHECKING:
@@ -53,6 +55,7 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
         install_disks(patch, lambda: world.running.disk if world.running else None)
         _install_checks(patch, world)
         patch.setattr(driver, "MasterStream", dial)
+        patch.setattr(SerialThread, "run", lambda *call: asyncio.get_running_loop().run_in_executor(*call))
         patch.setattr(shard, "Replica", partial(Replica, protections=world.protections))
         patch.setattr(logging.getLogger("worker_agent"), "handlers", [_EventLog(world)])
         patch.setattr(logging.getLogger("worker_agent"), "propagate", False)

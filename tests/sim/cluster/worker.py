@@ -113,7 +113,7 @@ class Worker:
     def run_in_thread(self, executor: Any, job: Callable[[], object], future: asyncio.Future[Any]) -> None:
         start_s = max(self._cluster.now_s, self._busy_until_s.get(executor, 0.0))
         duration_s = JOB_S_MIN + self.sync_s_max * self._rng.random() ** 2
-        if executor._max_workers == 1:
+        if getattr(executor, "_max_workers", 1) == 1:
             self._busy_until_s[executor] = start_s + duration_s
         self._jobs[future] = job
         run_s = start_s + duration_s * self._rng.uniform(0.5, 1.0)

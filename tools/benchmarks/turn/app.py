@@ -1,10 +1,10 @@
 """The app that our workers run in `tools/bench turn`."""
 
-from tools.benchmarks.turn.work import CLIENTS, TAIL_MESSAGES, call_tool
+from tools.benchmarks.turn.work import CLIENTS, IS_SLOW, SLOW_USERS, TAIL_MESSAGES, call_tool
 from worker_agent import App, Context
 
 app = App()
-app.pool("default", slots=CLIENTS)
+app.pool("default", slots=SLOW_USERS // 2 if IS_SLOW else CLIENTS)
 
 
 @app.task(serial=True)

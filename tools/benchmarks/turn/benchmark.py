@@ -2,6 +2,8 @@
 
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
 - `turn_ms_ratio`, `turns_per_s_ratio`: ours divided by a peer's in each round, because the machine's speed varies.
+- `cpu_ms_per_turn`: the CPU time of a system's processes under those many clients.
+- `slow_turn_ms`, `slow_turns_per_s`: turns whose steps take 200 to 500 ms, from 500 users. They sleep 1,050 ms on average.
 - `idle_cpu_percent`: the share of a core that a system's processes use after those turns.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
   system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.
@@ -25,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
 from subprocess import CalledProcessError
+from unittest.mock import patch
 
 import aiohttp
 import psutil
@@ -35,7 +38,7 @@ from tools.benchmarks.tasks.systems import Testbed
 from tools.benchmarks.turn import history
 from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError, start_gateways, turns_of
 from tools.benchmarks.turn.uploads import keep_uploading
-from tools.benchmarks.turn.work import CLIENTS
+from tools.benchmarks.turn.work import CLIENTS, SLOW_USERS, SLOW_VARIABLE
 from tools.dev.environment import InstallError
 
 __all__ = ["SYSTEMS", "run", "run_default", "run_quick"]
@@ -98,7 +101,7 @@ class Caller:
 
         async def client(number: int) -> None:
             # Each client has its own users. A lone client has many, so that it reaches every shard.
-            users = itertools.cycle(range(number, CLIENTS, clients))
+            users = itertools.cycle(range(number, max(CLIENTS, clients), clients))
             while time.perf_counter() < begun_s + duration_s:
                 times_ms.append(await self.time_ms(f"user{next(users)}", steps))
 
@@ -114,6 +117,9 @@ def run(emit: Emit, systems: Sequence[str] = tuple(SYSTEMS), sizes: Sizes = FULL
     if OURS in installed:
         with reporting_failure(emit, OURS, {"uploads": 1}):
             asyncio.run(turns_beside_uploads(emit, sizes))
+    for name in [each for each in installed if each in (OURS, "restate")]:
+        with reporting_failure(emit, name, {"users": SLOW_USERS}):
+            asyncio.run(slow_turns(emit, name, sizes))
     for name, steps in itertools.product(installed, sizes.lengths):
         with reporting_failure(emit, name, {"steps": steps}):
             asyncio.run(long_turns(emit, name, steps, sizes))
@@ -142,7 +148,7 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
         cases: list[tuple[str, int | None]] = [(name, SHORT_STEPS) for name in callers]
         cases += [(OURS, None)] if OURS in callers else []
         times_ms, rates = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
-        medians_ms = defaultdict[object, list[float]](list)
+        medians_ms, cpu_ms = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
         for _ in range(sizes.rounds):
             for case in list(cases):
                 name, steps = case
@@ -152,12 +158,16 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
                         round_ms = (await callers[name].load(1, steps, sizes.round_s / 2))[0]
                         times_ms[case] += round_ms
                         medians_ms[case].append(median(round_ms))
-                        rates[case].append((await callers[name].load(CLIENTS, steps, sizes.round_s))[1])
+                        before_s = callers[name].cpu_s()
+                        round_ms, rate = await callers[name].load(CLIENTS, steps, sizes.round_s)
+                        rates[case].append(rate)
+                        cpu_ms[case].append(1_000 * (callers[name].cpu_s() - before_s) / len(round_ms))
                     cases.append(case)
         for case in cases:
             name, params = case[0], _short_params(case[1])
             emit_quantiles(emit, name, "turn_ms", "ms", params, times_ms[case])
             emit(name, "turns_per_s", median(rates[case]), "1/s", {**params, "clients": CLIENTS}, rates[case])
+            emit(name, "cpu_ms_per_turn", median(cpu_ms[case]), "ms", {**params, "clients": CLIENTS}, cpu_ms[case])
             if name != OURS and (ours := (OURS, SHORT_STEPS)) in cases:
                 for metric, rounds in (("turn_ms_ratio", medians_ms), ("turns_per_s_ratio", rates)):
                     ratios = [own / peer for own, peer in zip(rounds[ours], rounds[case], strict=True)]
@@ -203,6 +213,18 @@ async def turns_beside_uploads(emit: Emit, sizes: Sizes) -> None:
     emit(OURS, "upload_s", median(uploads_s), "s", {"mib": 32}, uploads_s)
 
 
+async def slow_turns(emit: Emit, name: str, sizes: Sizes) -> None:
+    """Measure turns whose steps take long, from many users."""
+    with scratch() as directory, patch.dict(os.environ, {SLOW_VARIABLE: "1"}):
+        async with running(name, directory) as caller, asyncio.timeout(3 * sizes.timeout_s):
+            before_s = caller.cpu_s()
+            times_ms, rate = await caller.load(SLOW_USERS, SHORT_STEPS, 6 * sizes.round_s)
+            cpu_ms = 1_000 * (caller.cpu_s() - before_s) / len(times_ms)
+    emit_quantiles(emit, name, "slow_turn_ms", "ms", params := {"users": SLOW_USERS}, times_ms)
+    emit(name, "slow_turns_per_s", rate, "1/s", params)
+    emit(name, "cpu_ms_per_turn", cpu_ms, "ms", params)
+
+
 async def long_turns(emit: Emit, name: str, steps: int, sizes: Sizes) -> None:
     """Measure `step_ms` and `written_kib_per_step` at one length. Both include the turn's own cost."""
     total = sizes.steps_total
@@ -241,7 +263,7 @@ def scratch() -> Iterator[Path]:
 @asynccontextmanager
 async def running(name: str, directory: Path) -> AsyncIterator[Caller]:
     """Start a system, warm it up, and stop it cleanly at the end."""
-    async with Testbed(directory) as testbed, aiohttp.ClientSession() as http:
+    async with Testbed(directory) as testbed, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
         others = set(psutil.Process().children())
         caller = Caller(await SYSTEMS[name](testbed, http))
         # These turns have no steps, so that they leave no results to flush during a measurement.

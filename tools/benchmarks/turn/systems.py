@@ -23,7 +23,7 @@ from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
 from tools.benchmarks.result import OURS
 from tools.benchmarks.tasks.systems import Command, Testbed
-from tools.benchmarks.turn.work import CLIENTS
+from tools.benchmarks.turn.work import CLIENTS, SLOW_USERS, SLOW_VARIABLE
 from tools.dev import conda_package
 from tools.dev.environment import InstallError, cache_directory, create_once, run
 from tools.dev.models import environment_with
@@ -83,7 +83,8 @@ def launch_cluster(testbed: Testbed, package: str = APPS) -> LocalCluster:
     cluster.start()
     cluster.wait_ready()
     client = cluster.client()
-    wait_until(lambda: {pool.slots for pool in client.pools.list()} == {NODES * CLIENTS}, START_TIMEOUT_S, "slots")
+    slots = NODES * (SLOW_USERS // 2 if SLOW_VARIABLE in os.environ else CLIENTS)
+    wait_until(lambda: {pool.slots for pool in client.pools.list()} == {slots}, START_TIMEOUT_S, "slots")
     return cluster
 
 
@@ -113,9 +114,9 @@ async def start_gateways(testbed: Testbed, http: aiohttp.ClientSession) -> RunTa
 
 
 async def launch_restate(testbed: Testbed, http: aiohttp.ClientSession, package: str) -> tuple[list[str], list[Daemon]]:
-    """Start the nodes and one process for the package's `restate_app`. Return the ingress URLs and the processes."""
+    """Start the nodes and as many processes for the package's `restate_app`. Return the ingress URLs and the daemons."""
     server, granian = str(_install_restate()), _install_granian(RESTATE_SDK)
-    app, app_url = _serve(testbed, granian, f"{package}.restate_app", "--interface=asgi", "--http=2")
+    app, app_url = _serve(testbed, granian, f"{package}.restate_app", "--interface=asgi", "--http=2", f"--workers={NODES}")
     fabric, admin, ingress = (free_ports(NODES) for _ in range(3))
     nodes = []
     for number in range(NODES):

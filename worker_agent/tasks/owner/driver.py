@@ -77,6 +77,7 @@ class Driver:
         self._call_later = call_later or self._loop.call_later
         self._gathers = call_later is None  # A virtual clock would not end the wait.
         self._is_turn_due = False
+        self._in_flight = 0
         self._busy_until_s = -math.inf
         self._timer: Timer | None = None
         self._timer_at_s = math.inf
@@ -225,7 +226,7 @@ class Driver:
         for batch in batches:
             if self._submit(batch):
                 confirmed.append(batch)
-        if batches and sum(len(each.submitted) for each in self.tenures.values()) >= BUSY_COMMITS:
+        if batches and self._in_flight >= BUSY_COMMITS:
             self._busy_until_s = self._loop.time() + BUSY_S
         for batch in confirmed:
             self._complete(batch)
@@ -259,11 +260,13 @@ class Driver:
         if others:
             durable = asyncio.ensure_future(_after(others, durable))
         tenure.submitted.add(durable)
+        self._in_flight += 1
         durable.add_done_callback(partial(self._on_durable, tenure, batch))
         return False
 
     def _on_durable(self, tenure: Tenure, batch: Batch, durable: asyncio.Future[Any]) -> None:
         tenure.submitted.discard(durable)
+        self._in_flight -= 1
         if durable.cancelled() or durable.exception():
             self.discard(tenure.owner, "a write was cancelled" if durable.cancelled() else str(durable.exception()))
         else:

@@ -873,10 +873,23 @@ class Owner:
             batch.home.close_batch()
         return batches
 
-    @property
-    def has_changed(self) -> bool:
-        """Whether `fire_timers` or `end_turn` has anything to do besides timers."""
-        return bool(self.batches or self._unarmed or self._rows or self._telling)
+    @staticmethod
+    def due(owners: list[Owner], now_ms: float) -> list[Owner]:
+        """Return those that have changed or have a timer by then. It runs in every turn, so it calls none of them."""
+        return [
+            each
+            for each in owners
+            if each.batches
+            or each._unarmed
+            or each._rows
+            or each._telling
+            or (each._timers and each._timers[0][0] <= now_ms and each.is_loaded)
+        ]
+
+    @staticmethod
+    def first_timer_ms(owners: list[Owner]) -> float:
+        """Return the earliest `wake_at_ms`."""
+        return min([each._timers[0][0] for each in owners if each._timers and each.is_loaded], default=math.inf)
 
 
 _TIMED = (Phase.DELAYED, Phase.SUSPENDED)

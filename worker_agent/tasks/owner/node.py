@@ -160,18 +160,15 @@ class Node:
         now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
         if now_s >= self._check_at_s:
             self._check(now_s)
-        changed = [each for each in self.owners if each.has_changed or each.wake_at_ms <= now_ms]
-        for owner in changed:
+        for owner in Owner.due(self.owners, now_ms):
             owner.fire_timers()
         self.dispatcher.advance()
         batches: list[Batch] = []
-        wake_ms = math.inf
-        for owner in self.owners:
-            if owner.has_changed:
-                batches += owner.end_turn()
-            if owner.attempts and self._check_at_s == math.inf:
-                self._check_at_s = now_s + CHECK_S
-            wake_ms = min(wake_ms, owner.wake_at_ms)
+        for owner in Owner.due(self.owners, -math.inf):
+            batches += owner.end_turn()
+        if self._check_at_s == math.inf and any(each.attempts for each in self.owners):
+            self._check_at_s = now_s + CHECK_S
+        wake_ms = Owner.first_timer_ms(self.owners)
         timer_s = now_s + min((wake_ms - now_ms) / 1000, CLOCK_CHECK_S) if wake_ms < math.inf else math.inf
         self.wake_at_s = min(timer_s, self._check_at_s, self.dispatcher.wake_at_s)
         return batches

@@ -8,7 +8,10 @@ import random
 import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -44,7 +47,8 @@ def main(path: Path, seed: int) -> None:
                 await announce(shard_id, key, "present")
 
     async def run() -> None:
-        async with queued_stores(path.parent, SHARDS, LOG_BYTES, Pools(pool, pool, pool, pool)) as stores:
+        commits: Any = Mock(run=partial(asyncio.get_running_loop().run_in_executor, pool))
+        async with queued_stores(path.parent, SHARDS, LOG_BYTES, Pools(commits, pool, pool, pool)) as stores:
             stores[-1].queue.store.make_compact()
             for store in stores:
                 store.queue.buffer.reader().applied()
