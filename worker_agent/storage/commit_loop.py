@@ -36,6 +36,7 @@ from worker_agent.storage.store import ShardStore, StoreSettings
 
 LOG_BYTES = 8 << 20
 """Size of the ring. Flushes run back to back while more than half of it is in use."""
+PAGE_BYTES = 4_096
 FLUSH_AGE_S = 10.0
 """A flush writes some twenty pages however little it has, and a checkpoint writes them again."""
 FLUSH_INTERVAL_S = 0.1
@@ -170,6 +171,8 @@ class CommitLoop:
     def _write(self, batch: Sequence[tuple[Committer, Entry]]) -> None:
         frame = encode_frame([entry for _, entry in batch])
         start = self._head if self._pins else 0
+        if start % PAGE_BYTES + len(frame) % PAGE_BYTES > PAGE_BYTES:  # The sync would write one page more.
+            start += -start % PAGE_BYTES
         if start % self._log_bytes + len(frame) > self._log_bytes:
             start += -start % self._log_bytes
         oldest = next(iter(self._pins.values())).offset if self._pins else start

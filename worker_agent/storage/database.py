@@ -59,6 +59,9 @@ BULK_RECORD_BYTES = 128 << 10
 BULK_WEIGHT = 4
 """The pages of such records count this many times towards a checkpoint, which keeps it short."""
 
+FLUSH_CHECKPOINT_PAGES = 256
+"""Flushes are rare and large, so a long WAL would save them few writes. It would only take space in every store."""
+
 SCHEMA = """
 CREATE TABLE meta(
     id INTEGER PRIMARY KEY CHECK (id = 1), format INTEGER, shard_id INTEGER, lo INTEGER, through INTEGER,
@@ -255,10 +258,8 @@ def connect_writer(path: Path) -> sqlite3.Connection:
         f"{path.absolute().as_uri()}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        # Reuse the WAL file after a checkpoint, and truncate it only if it grew very large. Overwriting a file syncs
-        # twice as fast as growing one.
         connection.executescript(
-            "PRAGMA wal_autocheckpoint=0; PRAGMA journal_size_limit=67108864; PRAGMA secure_delete=OFF;"
+            "PRAGMA wal_autocheckpoint=0; PRAGMA secure_delete=OFF;"
             "PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA temp_store=MEMORY; PRAGMA cache_size=-8192"
         )
         if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
@@ -360,18 +361,21 @@ class Writer:
         # The cache keeps a transaction from writing a page twice. Between them, the operating system's is enough.
         connection.executescript("PRAGMA shrink_memory")
 
-    def checkpoint_if_due(self, written: Iterable[LogRecord] = ()) -> None:
+    def checkpoint_if_due(self, written: Iterable[LogRecord] = (), *, is_flush: bool = False) -> None:
         """Checkpoint if the WAL is large enough. A failed checkpoint does not affect committed data.
 
         `written` holds the latest transaction's records, since large values take more than one page per row.
         """
         sizes = [len(record.payload) for record in written]
         self._pages += sum((size >> 12) * (BULK_WEIGHT if size >= BULK_RECORD_BYTES else 1) for size in sizes)
-        if self._pages < self._checkpoint_pages or self._failure is not None:
+        pages_max = min(self._checkpoint_pages, FLUSH_CHECKPOINT_PAGES) if is_flush else self._checkpoint_pages
+        if self._pages < pages_max or self._failure is not None:
             return
         self._pages = 0
         try:
             with translate_errors(self._path):
+                # The file is reused up to this size. Overwriting a file syncs twice as fast as growing one.
+                self.connection.executescript(f"PRAGMA journal_size_limit={pages_max << 12}")
                 self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except SyncFailed as error:
             self._failure = error

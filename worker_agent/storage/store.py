@@ -336,9 +336,11 @@ class ShardStore:
 
     def write_back(self, records: Sequence[LogRecord], up_to: int) -> None:
         """Append those of the consecutive `records` that the log lacks and apply through `up_to`, atomically."""
-        self._write([record for record in records if record.sequence > self._last], up_to)
+        self._write([record for record in records if record.sequence > self._last], up_to, is_flush=True)
 
-    def _write(self, records: Sequence[LogRecord], up_to: int | None, *, keeps_tombstones: bool = False) -> None:
+    def _write(
+        self, records: Sequence[LogRecord], up_to: int | None, *, keeps_tombstones: bool = False, is_flush: bool = False
+    ) -> None:
         """Append records and optionally apply the log, in one transaction. It is durable if there are records."""
         for expected, record in enumerate(records, self._last + 1):
             if record.sequence != expected:
@@ -362,7 +364,7 @@ class ShardStore:
         self._meta, self._first, self._log_bytes, self.log_token, self._median = meta, first, log_bytes, token, None
         if records:
             self._last, self._last_epoch, self._logged = records[-1].sequence, records[-1].epoch, (0, 0)
-        self._writer.checkpoint_if_due([*records, *applied])
+        self._writer.checkpoint_if_due([*records, *applied], is_flush=is_flush)
 
     def truncate(self, last: int) -> None:
         """Delete the records after `last`. Raises ValueError if `last` is below `applied`."""

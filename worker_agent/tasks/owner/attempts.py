@@ -62,7 +62,7 @@ from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import admission, letters, lifecycle, lines, queries
 from worker_agent.tasks.owner.lines import LiveTask
 from worker_agent.tasks.owner.requests import CheckChild, Watch
-from worker_agent.tasks.owner.rows import LINES, OUTPUTS, RELATIVES, RETRACTIONS, ROW_BYTES, STEPS, log_prefix
+from worker_agent.tasks.owner.rows import LINES, OUTPUTS, RELATIVES, RETRACTIONS, ROW_BYTES, STEPS, Tails, log_prefix
 
 STORE_S = 0.75
 """How long a lazy write may stay in memory. With the period of the checks, it is stored within a second."""
@@ -112,6 +112,7 @@ class Attempt(Claim):
         self._received = self._applied = row.last_write
         self._steps: list[bytes] = []
         self._lines: list[bytes] = []
+        self._tails: Tails = {}
         self._unsaved_bytes = self._held_reply_bytes = 0
         self._blocked: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
@@ -489,12 +490,12 @@ class Attempt(Claim):
     def _write_logs(self) -> None:
         home, row, task = self.home, self.row, self.task
         if self._steps:
-            row.steps, self._steps = home.append(row, STEPS, row.steps, self._steps), []
+            row.steps, self._steps = home.append(row, STEPS, row.steps, self._steps, self._tails), []
         if self._lines:
-            row.lines, self._lines = home.append(row, LINES, row.lines, self._lines), []
+            row.lines, self._lines = home.append(row, LINES, row.lines, self._lines, self._tails), []
         if self.outputs:
             entries = [each.SerializeToString() for each in self.outputs]
-            task.outputs, self.outputs = home.append(row, OUTPUTS, task.outputs, entries), []
+            task.outputs, self.outputs = home.append(row, OUTPUTS, task.outputs, entries, self._tails), []
         if self.consumed:
             lifecycle.drop_signals(row, set(self.consumed))
             self.consumed = []

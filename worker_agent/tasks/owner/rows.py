@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from worker_agent.tasks.owner.output import Follower
 
 T = TypeVar("T")
+Tails = dict[str, Sequence[bytes]]
 LIVE, TASK, INDEX, LOG, OUTBOX = (f"{JOURNAL_PREFIX}{name}/" for name in ("live", "task", "index", "log", "outbox"))
 TOTALS = f"{JOURNAL_PREFIX}totals"
 ARGUMENTS, STEPS, OUTPUTS, LINES, RETRACTIONS, RELATIVES = "i", "s/", "o/", "l/", "r/", "c/"
@@ -48,6 +49,8 @@ RECORD_BYTES = 1 << 20
 """Later changes start a new log record once the current one has this size."""
 ROW_BYTES = 256 << 10
 """A JournalBatch ends once it has this size."""
+TAIL_BYTES = 768
+"""A log's last row is rewritten up to this size. A larger row would need an overflow page in SQLite."""
 PAGE_BYTES, PAGE_ENTRIES = 1 << 20, 1_000
 """A page of a log ends at either limit, because it is read on the loop that serves shards."""
 
@@ -204,14 +207,22 @@ class Home:
         batch.rows[key], self._unsaved[key] = value, (value, batch)
         batch.size_bytes += len(key) + len(value or b"")
 
-    def append(self, row: TaskRow, log: str, count: int, entries: Sequence[bytes]) -> int:
-        """Add entries to a log that has `count` of them, and return its new length."""
+    def append(self, row: TaskRow, log: str, count: int, entries: Sequence[bytes], tails: Tails) -> int:
+        """Add entries to a log that has `count` of them, and return its new length.
+
+        `tails` has the entries of each log's last row while that is small. New ones join them, to save rows.
+        """
         prefix, start, size_bytes = log_prefix(row) + log, 0, 0
+        if (tail := tails.pop(log, None)) and sum(map(len, (*tail, *entries))) <= TAIL_BYTES:
+            self.put(f"{prefix}{count:08x}", None)
+            row.log_bytes -= sum(map(len, tail)) + 2 * len(tail) + len(prefix)
+            count, entries = count - len(tail), [*tail, *entries]
         for end, entry in enumerate(entries, 1):
             size_bytes += len(entry) + 2  # With its tag and length, so that even an empty one counts.
             if size_bytes >= ROW_BYTES or end == len(entries):
                 self.put(f"{prefix}{count + end:08x}", JournalBatch(entries=entries[start:end]).SerializeToString())
                 row.log_bytes += size_bytes + len(prefix)
+                tails[log] = entries[start:end] if size_bytes < TAIL_BYTES else ()
                 start, size_bytes = end, 0
         return count + len(entries)
 
