@@ -82,6 +82,7 @@ class Replica:
         self._report_inputs: tuple[object, ...] = ()
         """The inputs of the last report, except for timeouts, which are checked periodically."""
         self._next_check_at = started_at
+        self._wake: Monotonic | None = None
 
     # Status
 
@@ -191,7 +192,7 @@ class Replica:
 
     def on_event(self, now: Monotonic, event: ReplicaEvent) -> ReplicaStep:
         """Handle an event, and return the actions and the next wake time."""
-        return self.on_advance(now) if self.take(now, event) else ReplicaStep(self.take_actions())
+        return self.on_advance(now) if self.take(now, event) else ReplicaStep(self.take_actions(), self._wake)
 
     def take_actions(self) -> tuple[ReplicaAction, ...]:
         """Return the actions so far. They must be performed before the next event from the store."""
@@ -255,8 +256,8 @@ class Replica:
             role.pump(now)
         self._report(now)
         is_blocked = isinstance(role, Backup) and now < core.blocked_until
-        wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
-        return ReplicaStep(self.take_actions(), wake)
+        self._wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
+        return ReplicaStep(self.take_actions(), self._wake)
 
     # Roles
 

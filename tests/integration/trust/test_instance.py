@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import queue
 import subprocess
@@ -26,17 +27,22 @@ from coordinator.api.v1 import (
     task_pb2,
     types_pb2,
 )
+from coordinator.api.v1.dispatch_pb2 import InstanceFrame
+from coordinator.api.v1.link_pb2 import GetPeerAddressRequest
+from coordinator.api.v1.link_pb2_grpc import LinkServiceStub
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
 from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
 from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
+from coordinator.api.v1.task_pb2 import SubmitTasksRequest
 from coordinator.client import ClusterClient, TaskRequest
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import Forbidden, Refused, UnknownTask
 from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.common.tls import tls
-from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.certificates import Role, leaf_files, role_dns_name
 from coordinator.common.tls.credentials import Credentials, load
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import with_cross_user_instances
@@ -49,6 +55,8 @@ from tests.support.hostile import Hostile, attach
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
+from worker_agent.link.client import Links
+from worker_agent.server import LINK_METHODS
 
 pytestmark = pytest.mark.full
 
@@ -224,7 +232,6 @@ def test_an_instance_may_not_act_as_a_shard_worker(cluster: LocalCluster, instan
     for method in ("KeyService/GetClusterKeys", "CronService/ListJobs", "ClusterService/StreamEvents"):
         assert "its role is instance" in error_of(master, caller, method)
     for method in (
-        "ReplicationService/Open",
         "StateService/ListUsers",
         "QuotaService/GetQuotaUsage",
         "DispatchService/Deliver",
@@ -235,6 +242,26 @@ def test_an_instance_may_not_act_as_a_shard_worker(cluster: LocalCluster, instan
     assert operator is not None
     assert "failed to connect" in error_of((address, Role.WORKER), operator, "DaemonAccessService/GetAccessStatus")
     assert "does not serve" in error_of((address, Role.INSTANCE), operator, "StateService/Read")
+
+
+async def test_the_peer_port_checks_the_role_for_each_call(cluster: LocalCluster, instance: Joined) -> None:
+    """An instance may use its link for tasks, but not for what shard workers send each other. A client gets none."""
+    address, links = address_of(cluster, "w1")[0], Links(instance.credentials, LINK_METHODS)
+    for method in ("ReplicationService/Open", "DispatchService/Deliver", "DispatchService/GetTaskStatuses"):
+        with pytest.raises(Forbidden, match="its role is instance"):
+            await links.call(address, f"/coordinator.api.v1.{method}", bytes, InstanceFrame())
+    await links.call(address, "/coordinator.api.v1.TaskService/SubmitTasks", bytes, SubmitTasksRequest(is_routed=True))
+    await links.close()
+    with connect(address_of(cluster, "w1"), instance.credentials) as channel:
+        host, port = split_address(LinkServiceStub(channel).GetPeerAddress(GetPeerAddressRequest()).address)
+    operator, name = cluster.credentials(), role_dns_name(cluster.config.name, Role.WORKER)
+    assert operator is not None
+    clients: list[dict[str, Any]] = [{"ssl": operator.client_context(), "server_hostname": name}, {}]
+    for options in clients:
+        reader, writer = await asyncio.open_connection(host, port, **options)
+        with suppress(ConnectionError):
+            assert await reader.read() == b""  # A link would get pings.
+        writer.close()
 
 
 def test_an_instance_may_not_serve_or_register_other_pools(cluster: LocalCluster, instance: Joined) -> None:

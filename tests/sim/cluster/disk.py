@@ -195,8 +195,8 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
         if is_durable:
             disk().sync_wal(writer._path)
 
-    def checkpoint(original: Any, writer: Writer, *arguments: Any) -> None:
-        original(writer, *arguments)
+    def checkpoint(original: Any, writer: Writer, *arguments: Any, **options: Any) -> None:
+        original(writer, *arguments, **options)
         if not writer._pages:
             disk().syncs_left = None  # It is too late to interrupt this one.
             disk().sync_wal(writer._path)

@@ -21,6 +21,7 @@ from worker_agent.session.assignments import AssignmentTracker
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards import host, retained, shard
 from worker_agent.state.routing import Router
+from worker_agent.storage import commit_loop
 from worker_agent.storage.buffer import WriteBuffer
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.pools import SerialThread
@@ -59,6 +60,7 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
         patch.setattr(shard, "Replica", partial(Replica, protections=world.protections))
         patch.setattr(logging.getLogger("worker_agent"), "handlers", [_EventLog(world)])
         patch.setattr(logging.getLogger("worker_agent"), "propagate", False)
+        patch.setattr(commit_loop, "FLUSH_AGE_S", 0.5)  # Runs are short, and digests are compared at flushes.
         if world.cluster.cluster_plan.is_crowded:
             patch.setattr(host, "CROWDED_SHARDS", 0)
         try:

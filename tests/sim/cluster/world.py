@@ -315,7 +315,7 @@ class World(raft_world.World):
             return False
         for shard in self.newest_state().shards.values():
             buffers = [self.workers.workers[name].buffer(shard.id) for name in shard.in_sync]
-            places = {(each.position.last, each.position.applied, each._digest) for each in buffers if each}
+            places = {(each.position.last, each.position.applied, _rows(each.reader())) for each in buffers if each}
             if None in buffers or len(places) != 1:
                 return False
             last, applied, _ = places.pop()
@@ -355,6 +355,10 @@ class World(raft_world.World):
             side.ledger.reads.append(Operation(register, False, value, self.now_s, self.now_s, "end"))
         side.checks.check_histories()
         side.checks.check_replicas_survived()
+
+
+def _rows(reader: Reader) -> tuple[object, ...]:
+    return tuple((user, *reader.scan(user, "", "", 1 << 20)) for user in reader.users("", 1 << 20))
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:

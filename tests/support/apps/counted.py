@@ -1,8 +1,10 @@
-"""An app that counts the requests which its handler process sends to the worker."""
+"""An app that counts the requests which its handler process sends to the worker, and its Python calls."""
 
+import sys
 from collections import Counter
 from typing import Any
 
+from tests.support.calls import CallCounter
 from worker_agent import App, Context
 from worker_agent.sdk.replay import writer
 from worker_agent.tasks.executor.channel import Channel
@@ -33,3 +35,26 @@ async def turn(ctx: Context) -> dict[str, int]:
         await ctx.step("tool", tool, index)
     await ctx.state.put("turns", turns + 1)
     return dict(_requests)
+
+
+_calls = CallCounter(bytearray(8))
+
+
+def _calls_since_last_task() -> int:
+    sys.setprofile(_calls)
+    count, _calls.count[0] = _calls.count[0], 0
+    return count
+
+
+@app.task(serial=True)
+async def counted_turn(ctx: Context) -> int:
+    turns = await ctx.state.get("turns", 0)
+    for index in range(3):
+        await ctx.step("tool", tool, index)
+    await ctx.state.put("turns", turns + 1)
+    return _calls_since_last_task()
+
+
+@app.task
+async def counted_nothing() -> int:
+    return _calls_since_last_task()

@@ -3,7 +3,7 @@
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
 - `turn_ms_ratio`, `turns_per_s_ratio`: ours divided by a peer's in each round, because the machine's speed varies.
 - `cpu_ms_per_turn`: the CPU time of a system's processes under those many clients.
-- `slow_turn_ms`, `slow_turns_per_s`: turns whose steps take 200 to 500 ms, from 500 users. They sleep 1,050 ms on average.
+- `slow_turn_ms`, `slow_turns_per_s`: turns whose steps take 200 to 500 ms, from 500 users. They sleep 1.05 s in all.
 - `idle_cpu_percent`: the share of a core that a system's processes use after those turns.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
   system to itself, and its bytes are counted until a clean stop, which flushes whatever the system has deferred.

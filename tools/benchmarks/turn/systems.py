@@ -114,7 +114,7 @@ async def start_gateways(testbed: Testbed, http: aiohttp.ClientSession) -> RunTa
 
 
 async def launch_restate(testbed: Testbed, http: aiohttp.ClientSession, package: str) -> tuple[list[str], list[Daemon]]:
-    """Start the nodes and as many processes for the package's `restate_app`. Return the ingress URLs and the daemons."""
+    """Start the nodes, and a process each for the package's `restate_app`. Return the URLs and the daemons."""
     server, granian = str(_install_restate()), _install_granian(RESTATE_SDK)
     app, app_url = _serve(
         testbed, granian, f"{package}.restate_app", "--interface=asgi", "--http=2", f"--workers={NODES}"

@@ -1,4 +1,4 @@
-"""The streams between two workers, over real gRPC."""
+"""The streams between two workers, over a real link."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
-from grpc import aio
 
-from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
-from coordinator.common.rpc.outbox import UNREAD_MAX
+from coordinator.api.v1 import replication_pb2
+from coordinator.api.v1.replication_pb2 import ShardMessage
+from coordinator.api.v1.replication_pb2_grpc import add_ReplicationServiceServicer_to_server
+from tests.support.link import peer_port
 from tests.support.waiting import WAIT_S
+from worker_agent.link.client import Links
 from worker_agent.replication import transport
-from worker_agent.replication.transport import Replication, ShardMessage
+from worker_agent.replication.transport import OPEN_METHOD, Replication
 
 LARGE = ShardMessage(shard_id=1, append=replication_pb2.Append(records=[replication_pb2.Record(payload=bytes(2_000))]))
 
@@ -29,9 +31,8 @@ class Peer:
         self.changed = asyncio.Event()
         self.streams = Replication(
             node_id,
-            "1",
             "fleet",
-            None,
+            Links(None, [OPEN_METHOD]),
             on_connected=self._on_connected,
             on_lost=self._on_lost,
             on_message=self._on_message,
@@ -71,18 +72,15 @@ class Peer:
 async def a_pair() -> AsyncIterator[tuple[Peer, Peer]]:
     """Worker w1, which has a stream to w2, and w2."""
     dialling, listening = Peer("w1"), Peer("w2")
-    server = aio.server()
-    replication_pb2_grpc.add_ReplicationServiceServicer_to_server(listening.streams, server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    dialling.streams.follow({"w2": f"127.0.0.1:{port}"})
-    try:
-        await dialling.until_connected(1)
-        yield dialling, listening
-    finally:
-        await dialling.streams.close()
-        await listening.streams.close()
-        await server.stop(None)
+    async with peer_port(add_ReplicationServiceServicer_to_server, listening.streams, [OPEN_METHOD]) as (address, _):
+        dialling.streams.follow({"w2": address})
+        try:
+            await dialling.until_connected(1)
+            yield dialling, listening
+        finally:
+            await dialling.streams.close()
+            await dialling.streams.links.close()
+            await listening.streams.close()
 
 
 async def test_stream_closed_on_queue_overflow_is_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,17 +109,17 @@ async def test_stream_closed_by_an_exception_is_reopened(caplog: pytest.LogCaptu
         await dialling.until_received(2)
 
 
-@pytest.mark.parametrize("is_response", [False, True])
-async def test_idle_peer_still_sends_acks(is_response: bool) -> None:
-    """Shows that frames go on coming in either direction, and that their writer hears how far they were read."""
+async def test_a_lease_overtakes_other_shards_chunks() -> None:
+    """The messages of each shard stay in order."""
     async with a_pair() as (dialling, listening):
-        writer, reader = (listening, dialling) if is_response else (dialling, listening)
-        for shard_id in range(1, 31):
-            writer.streams.send("w1" if is_response else "w2", ShardMessage(shard_id=shard_id), is_response=is_response)
-            await reader.until_received(shard_id)
-        queue = writer.streams._incoming["w1"] if is_response else writer.streams._outgoing["w2"]._queue
-        assert queue is not None
-        assert queue._acked_part >= 30 - UNREAD_MAX
+        for epoch in range(10):
+            chunk = replication_pb2.CopyChunk(rows=bytes(epoch % 2 << 20))
+            dialling.streams.send("w2", ShardMessage(shard_id=1, epoch=epoch + 1, copy_chunk=chunk), is_response=False)
+        dialling.streams.send("w2", ShardMessage(shard_id=0), is_response=False)
+        while len(listening.received) < 11:
+            listening.changed.clear()
+            await listening.changed.wait()
+        assert [each.epoch for each in listening.received] == [1, 0, *range(2, 11)]
 
 
 async def test_cancelled_stream_stays_closed() -> None:

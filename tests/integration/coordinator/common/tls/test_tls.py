@@ -37,15 +37,15 @@ from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.raft.peer_port import hello
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.replication.transport import OPEN_METHOD
 
 NOW = datetime.datetime.now(datetime.UTC)
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
     f"/coordinator.api.v1.{name}Service/"
-    for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Replication", "Schedule", "Blob", "User")
+    for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Link", "Schedule", "Blob", "User")
 )
 STREAMS_IN = (
-    "/coordinator.api.v1.ReplicationService/Open",
     "/coordinator.api.v1.SessionService/Open",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 )
@@ -212,6 +212,7 @@ async def test_server_enforces_the_access_table_for_every_method(
     }
     for server, address in places.items():
         served = [one for one in allowed_roles() if one.startswith(OF_WORKERS) == (server is Role.WORKER)]
+        served = [one for one in served if one != OPEN_METHOD]  # Only the peer port has it.
         async with open_channel(address, channel_options(), shown, server) as channel:
             asked = [is_forbidden(channel, method) for method in served]
             found = dict(zip(served, await asyncio.gather(*asked), strict=True))

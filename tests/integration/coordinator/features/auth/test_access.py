@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 from grpc import aio
 
-from coordinator.api.v1 import catalog_pb2, cluster_pb2, enrolment_pb2, replication_pb2, state_pb2
+from coordinator.api.v1 import catalog_pb2, cluster_pb2, enrolment_pb2, state_pb2
 from coordinator.api.v1.access_pb2 import AccessPolicy
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
-from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused
+from coordinator.common.model.errors import Forbidden, InvalidRequest, OutcomeUnknown, Refused
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
@@ -31,6 +31,8 @@ from coordinator.features.auth.enrolment.join import join_cluster
 from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.link.client import Links
+from worker_agent.replication.transport import OPEN_METHOD
 
 WRITE = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key="k", put=b"v")])
 
@@ -62,17 +64,16 @@ def write_error(cluster: LocalCluster, caller: Credentials) -> str:
 async def test_revocation_ends_open_streams(cluster: LocalCluster, tmp_path: Path) -> None:
     """A new worker is accepted at once. Revoking it ends its streams on both daemons, and its key cannot rejoin."""
     worker = join(cluster, tmp_path, "thief")
-    hello = replication_pb2.ReplicationHello(protocol_version=1, node_id="thief", cluster_name="local")
+    links, metadata = Links(worker, [OPEN_METHOD]), [("cluster", "local"), ("from", "thief"), ("to", "w1")]
     to_master: Any = open_channel(address_of(cluster, "m1")[0], (), worker)
     to_worker: Any = open_channel(address_of(cluster, "w1")[0], (), worker, Role.WORKER)
     async with to_master, to_worker, asyncio.timeout(WAIT_S):
         follow = cluster_pb2.StreamEventsRequest(follow=True).SerializeToString()
         streams = [
-            to_worker.stream_stream("/coordinator.api.v1.ReplicationService/Open")(),
             to_worker.stream_stream("/coordinator.api.v1.StateService/Pipeline")(),
             to_master.unary_stream("/coordinator.api.v1.ClusterService/StreamEvents")(follow),
         ]
-        await streams[0].write(replication_pb2.ReplicationFrame(hello=hello).SerializeToString())
+        await (replication := links.call(address_of(cluster, "w1")[0], OPEN_METHOD, bytes, metadata=metadata))
         for stream in streams:
             await stream.read()
         assert "All daemons refuse" in clusterctl(cluster, "certs revoke --role worker --id thief")
@@ -81,6 +82,11 @@ async def test_revocation_ends_open_streams(cluster: LocalCluster, tmp_path: Pat
                 while isinstance(await stream.read(), bytes):
                     pass
             assert "no longer accepted" in await stream.details()
+        with pytest.raises(OutcomeUnknown, match="no longer accepted"):
+            await replication
+        with pytest.raises(Forbidden, match="revoked"):  # The link itself is still open.
+            await links.call(address_of(cluster, "w1")[0], OPEN_METHOD, bytes, metadata=metadata)
+        await links.close()
     with pytest.raises(Forbidden, match="revoked"):
         join(cluster, tmp_path, "thief")
     worker.files.key.unlink()

@@ -1,7 +1,7 @@
 """How an instance stays attached to a shard worker."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from random import Random
 from unittest.mock import AsyncMock, Mock
 
@@ -30,7 +30,7 @@ class Call:
         self._frames: asyncio.Queue[InstanceFrame] = asyncio.Queue()
         self.write, self.cancel = self._frames.put, Mock()
         table = AsyncMock(return_value=Mock(worker_addresses=lambda: {"w1:1"}))
-        link = Mock(streams=0, dispatch=Mock(Attach=lambda: self))
+        link = Mock(dispatch=Mock(Attach=lambda: self))
         calls = Mock(connect=AsyncMock(return_value=link), map=Mock(poll=table, refresh=table))
         clock = Mock(monotonic=asyncio.get_running_loop().time)
         self.holder = Holder(clock, Random(1), LEASE_S, 3, Mock())
@@ -38,13 +38,13 @@ class Call:
         self.streams = Streams(self.holder, InstanceHello(), calls, clock, LEASE_S)
         self.streams.start()
 
-    async def __aiter__(self) -> AsyncIterator[DispatcherFrame]:
+    async def deliver(self, on_frame: Callable[[DispatcherFrame], None]) -> None:
         while True:
             frame = await self._frames.get()
             await self.running.wait()
             messages = [OwnerMessage(attempt_id=1, assignment=TaskAssignment())] if frame.HasField("hello") else []
             confirmations = [Confirmation(sent_s=frame.sent_s, attempt_ids=frame.held)] if frame.is_heartbeat else []
-            yield DispatcherFrame(messages=messages, confirmations=confirmations, heard_s=frame.sent_s)
+            on_frame(DispatcherFrame(messages=messages, confirmations=confirmations, heard_s=frame.sent_s))
 
 
 @pytest.fixture
