@@ -83,8 +83,8 @@ def dev(
     and waiting tasks. After a broken edit, the old code goes on serving.
 
     The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
-    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway). The dashboard uses
-    port 7100, or another if that is taken.
+    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7351 (peer), 7401 (HTTP) and 7501 (gateway).
+    The dashboard uses port 7100, or another if that is taken.
 
     Fifteen example cron jobs submit the app's task `loop(name: str)`. If it has none, they only print a line.
 

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock
 
 from grpc import aio
 
@@ -21,7 +22,7 @@ async def peer_port(
     server, links, services = aio.server(), LinkServer(None), list[Any]()
     add(servicer, generic_handlers_only(None, services))
     add_LinkServiceServicer_to_server(links, server)
-    await links.add(methods, services, AuthorizationInterceptor(None, Any))
+    await links.add(methods, services, AuthorizationInterceptor(None, AsyncMock()))
     await links.start(Endpoint("127.0.0.1:0", "127.0.0.1:0"))
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()

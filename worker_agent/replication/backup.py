@@ -144,7 +144,8 @@ class Backup:
         if not last == self._matched == disk.last == disk.position.applied:
             return False
         has_work = disk.operations or self._pending or self._probe_us is not None or core.block_reason
-        has_work = has_work or self._wanted_digest() is not None
+        if self._wanted_digest() is not None:
+            return False
         if has_work or self.is_different or core.is_unconfirmed or core.is_restarted or not core.is_epoch_durable:
             return False
         core.grant_lease(now, core.settings.replica_lease_s)

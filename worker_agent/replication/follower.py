@@ -33,7 +33,7 @@ WINDOW_RECORDS = 2_048
 WINDOW_BYTES = 4 << 20
 MESSAGE_RECORDS_MAX = 512
 MESSAGE_BYTES_MAX = 1 << 20
-"""Limit on the records in one Append, well below gRPC's message limit. A single record may exceed it."""
+"""Limit on the records in one Append, well below the link's message limit. A single record may exceed it."""
 COPY_CHUNKS_MAX = 3
 """Maximum number of chunks being read or awaiting an ack, per copy."""
 URGENT_HEARTBEAT_S = 0.01

@@ -23,7 +23,7 @@ Response = NewType("Response", object)
 """A result that mypy has checked against its request. Only `Request.respond` creates one."""
 
 
-class Request(msgspec.Struct, Generic[R], frozen=True, array_like=True, tag=True):
+class Request(msgspec.Struct, Generic[R], array_like=True, tag=True):
     """A call whose result has type R. Its fields have types that msgspec can validate."""
 
     def respond(self, result: R) -> Response:

@@ -31,7 +31,7 @@ GET, FOLLOW = METHODS = [f"/coordinator.api.v1.TaskService/{name}" for name in (
 MEBIBYTE = Item(value=bytes(1 << 20))
 
 
-class Service(TaskServiceServicer):  # type: ignore[misc]
+class Service(TaskServiceServicer):
     """`GetTask` echoes the id, unless that says what else to do. `FollowTasks` only writes."""
 
     def __init__(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -85,7 +86,7 @@ async def test_a_worker_without_shards_waits(monkeypatch: pytest.MonkeyPatch) ->
 async def test_request_queued_behind_a_failed_operation_gets_an_error(tmp_path: Path) -> None:
     """Behind an operation that failed nothing is done, and who asked there is told so, and does not wait for ever."""
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
-    events: list[StoreDone | StoreFailed] = []
+    events: list[Any] = []
 
     def corruption(store: ShardStore) -> int:
         raise CorruptData("it is damaged")
@@ -106,7 +107,7 @@ async def test_request_queued_behind_a_failed_operation_gets_an_error(tmp_path: 
 async def test_copy_chunks_are_read_concurrently_with_other_operations(tmp_path: Path) -> None:
     """A chunk does not wait for the shard's other operations, nor they for it; one that fails is tried in its turn."""
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
-    events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
+    events: asyncio.Queue[Any] = asyncio.Queue()
     gate = threading.Event()
 
     async with commit_loop(tmp_path) as commits:

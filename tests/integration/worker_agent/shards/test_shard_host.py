@@ -220,9 +220,9 @@ async def test_a_last_copy_accepts_writes_again_after_a_failed_sync(
 
 async def test_a_failed_operation_drops_operations_queued_during_its_batch(tmp_path: Path) -> None:
     """The replica forgets both after the failure, so the store must not run the later one."""
-    events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
+    events: asyncio.Queue[Any] = asyncio.Queue()
 
-    def take(event: StoreDone | StoreFailed) -> None:
+    def take(event: Any) -> None:
         events.put_nowait(event)
         if event.operation == SeeEpoch(1):
             queue.put(SeeEpoch(2))
