@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from copy import copy
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from google.protobuf.message import DecodeError, Message
@@ -42,7 +42,8 @@ OVERHEAD_BYTES = 64
 PING_S = 5.0
 SILENT_PINGS_MAX = 3
 
-_decode = msgspec.msgpack.Decoder(list[tuple[int, int, bytes]]).decode
+_Frame = Annotated[list[tuple[int, int, bytes]], msgspec.Meta(max_length=FRAME_BYTES_MAX // 16 // OVERHEAD_BYTES + 1)]
+_decode = msgspec.msgpack.Decoder(_Frame).decode
 
 
 class Call:
@@ -107,7 +108,7 @@ class Call:
                 raise self._error or StopAsyncIteration
             self._reader = self.link.loop.create_future()
             await self._reader
-        self._unread_bytes -= len(data := self._unread.popleft()) + OVERHEAD_BYTES
+        self._count_unread(-len(data := self._unread.popleft()) - OVERHEAD_BYTES)
         return self._take(data)
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -128,6 +129,11 @@ class Call:
             await anext(self, None)
         finally:
             self.on_message = None
+
+    def _count_unread(self, size_bytes: int) -> None:
+        self._unread_bytes += size_bytes
+        if not self.is_ended:
+            self.link.held_bytes += size_bytes
 
     def _take(self, data: bytes) -> Any:
         self._read_bytes += len(data) + OVERHEAD_BYTES
@@ -151,12 +157,12 @@ class Call:
             raise ValueError("the peer has exceeded its window")
         else:
             self._unread.append(data)
-            self._unread_bytes += len(data) + OVERHEAD_BYTES
+            self._count_unread(len(data) + OVERHEAD_BYTES)
             if self._reader and not self._reader.done():
                 self._reader.set_result(None)
 
     def on_credit(self, size_bytes: int) -> None:
-        self.unacked_bytes -= size_bytes
+        self.unacked_bytes = max(0, self.unacked_bytes - size_bytes)
         self.credited_at_s = self.link.loop.time()
         if self._writer and not self._writer.done():
             self._writer.set_result(None)
@@ -164,6 +170,7 @@ class Call:
     def on_ended(self, error: CoordinatorError | None) -> None:
         self.is_ended, self._error = True, error
         del self.link.calls[self.number]
+        self.link.held_bytes -= self._unread_bytes
         for waiter in (self._reader, self._writer):
             if waiter and not waiter.done():
                 waiter.set_result(None)
@@ -180,10 +187,12 @@ class Link(FrameProtocol):
         self.calls: dict[int, Call] = {}
         self.lanes: dict[tuple[int, int], deque[tuple[int, bytes]]] = {}
         """By call and lane, the large messages and what follows them. The first lane is being sent."""
+        self.held_bytes = 0
+        """What its calls have not read, and what waits in its lanes."""
         self._sent_bytes = 0
         """The part of the first lane's first message that has been sent."""
         self._pieces = bytearray()
-        self._is_paused = self._is_draining = self._has_written = False
+        self.is_paused = self._is_draining = self._has_written = False
         self._silent_pings = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -262,22 +271,23 @@ class Link(FrameProtocol):
             self.send((kind, number, data), len(data) + OVERHEAD_BYTES)
         else:
             self.lanes.setdefault((number, lane), deque()).append((kind, data))
+            self.held_bytes += len(data) + OVERHEAD_BYTES
             self._drain_soon()
 
     def drop(self, number: int) -> None:
         """Forget the unsent messages of a call."""
         for index, key in enumerate(list(self.lanes)):
             if key[0] == number:
-                del self.lanes[key]
+                self.held_bytes -= sum(len(data) + OVERHEAD_BYTES for _, data in self.lanes.pop(key))
                 if self._sent_bytes and not index:
                     self._sent_bytes = 0
                     self.send((LAST, 0, b""), OVERHEAD_BYTES)  # No call has this number.
 
     def pause_writing(self) -> None:
-        self._is_paused = True
+        self.is_paused = True
 
     def resume_writing(self) -> None:
-        self._is_paused = False
+        self.is_paused = False
         self._drain_soon()
 
     def _drain_soon(self) -> None:
@@ -289,7 +299,7 @@ class Link(FrameProtocol):
         """Send a few pieces. The lanes take turns, one large message each."""
         self._is_draining = False
         for _ in range(FRAME_BYTES_MAX // 4 // PIECE_BYTES):
-            if self._is_paused or not self.lanes:
+            if self.is_paused or not self.lanes:
                 return
             key, lane = next(iter(self.lanes.items()))
             data, start = lane[0][1], self._sent_bytes
@@ -297,10 +307,11 @@ class Link(FrameProtocol):
             self._sent_bytes = 0 if is_last else start + PIECE_BYTES
             self.send((LAST if is_last else PIECE, key[0], memoryview(data)[start : start + PIECE_BYTES]), PIECE_BYTES)
             if is_last:
-                lane.popleft()
+                self.held_bytes -= len(lane.popleft()[1]) + OVERHEAD_BYTES
                 del self.lanes[key]
                 while lane and len(lane[0][1]) <= PIECE_BYTES:
                     kind, data = lane.popleft()
+                    self.held_bytes -= len(data) + OVERHEAD_BYTES
                     self.send((kind, key[0], data), len(data) + OVERHEAD_BYTES)
                 if lane:
                     self.lanes[key] = lane

@@ -20,7 +20,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.common.tls.tls import reason_of
-from worker_agent.link.calls import OPEN, Call, Link
+from worker_agent.link.calls import OPEN, OVERHEAD_BYTES, Call, Link
 from worker_agent.link.server import LinkServer, Metadata
 
 CONNECT_S = 3.0
@@ -113,7 +113,7 @@ class Links:
         if link is None or link.is_closed or link.generation != generation:
             link = self._connect(address, generation)
         call, link.idle_pings = Call(link, next(link.numbers), parse), 0
-        link.send((OPEN, call.number, data := msgspec.msgpack.encode((method, timeout, metadata))), len(data))
+        link.send((OPEN, call.number, msgspec.msgpack.encode((method, timeout, metadata))), OVERHEAD_BYTES)
         if timeout is not None:
             call.on_end = link.loop.call_later(timeout, _time_out, call).cancel
         if request is not None:
@@ -164,11 +164,8 @@ class Links:
 
 
 def _time_out(call: Call) -> None:
-    name = call.link.name
-    is_sent = call.link.transport is not None
-    call.cancel(
-        TimedOut(f"{name} did not answer within the deadline") if is_sent else Unreachable(f"no link to {name}")
-    )
+    # Even on a link that is still dialling, because the request will go out if that succeeds.
+    call.cancel(TimedOut(f"{call.link.name} did not answer on its peer port within the deadline"))
 
 
 class _Channel:

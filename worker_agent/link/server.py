@@ -26,7 +26,7 @@ from coordinator.common.runtime.sockets import accept_forever, disconnect, liste
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import WORKER_ROLES
 from coordinator.common.tls.credentials import Credentials
-from coordinator.common.tls.policy import parse_peer
+from coordinator.common.tls.policy import Peer, parse_peer
 from coordinator.common.tls.tls import reason_of
 from worker_agent.link.calls import Call, Link
 
@@ -38,7 +38,9 @@ HANDSHAKES_MAX = 256
 PEER_LINKS_MAX = 8
 """Likewise for the links of one worker. It needs a new one after each change of its certificate."""
 CALLS_MAX = 10_000
-"""On one link."""
+HELD_BYTES_MAX = 128 << 20
+"""On one link. Only a peer that does not read, or ignores the windows, makes it hold so much."""
+OPENING_BYTES_MAX = 4_096
 
 Metadata = Sequence[tuple[str, str]]
 _decode_opening = msgspec.msgpack.Decoder(tuple[str, float | None, list[tuple[str, str]]]).decode
@@ -80,11 +82,12 @@ class ServerLink(Link):
         self.certificate = certificate or bytes
         self._server = server
         self._holder = ""
+        self._peer: Peer | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         if tls := transport.get_extra_info("ssl_object"):
-            peer = parse_peer(certificate := tls.getpeercert(binary_form=True))
+            peer = self._peer = parse_peer(certificate := tls.getpeercert(binary_form=True))
             self.certificate, self._holder = lambda: certificate, peer.name
             if not peer.identity or peer.identity.role not in WORKER_ROLES:
                 audit.refused(peer.name, "Link", "only workers may use the peer port", self.name)
@@ -100,10 +103,21 @@ class ServerLink(Link):
         if not links:
             del self._server.links[self._holder]
 
+    def check(self) -> None:
+        super().check()
+        if self._peer and self._server.credentials and self._server.credentials.find_problem(self._peer):
+            self.abort()
+
+    def on_frame(self, frame: bytes | bytearray) -> None:
+        super().on_frame(frame)
+        unsent_bytes = self.transport.get_write_buffer_size() if self.transport and self.is_paused else 0
+        if self.held_bytes + unsent_bytes > HELD_BYTES_MAX:
+            raise ValueError("the peer does not read")
+
     def on_open(self, number: int, data: bytes) -> None:
-        method, timeout_s, metadata = _decode_opening(data)
-        if number in self.calls or self.is_closed:
+        if number in self.calls or self.is_closed or len(data) > OPENING_BYTES_MAX:
             raise ValueError(f"call {number} cannot be opened")
+        method, timeout_s, metadata = _decode_opening(data)
         handler = self._server.handlers.get(method)
         call = ServerCall(self, number, handler.request_deserializer if handler else bytes)
         if handler is None:
@@ -149,7 +163,7 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
         """By the holder of the certificate, oldest first."""
         self.calls: set[asyncio.Task[None]] = set()
         self.is_stopping = False
-        self._credentials = credentials
+        self.credentials = credentials
         self._sockets: list[socket.socket] = []
         self._handshakes: dict[socket.socket, None] = {}
         self._tasks = BackgroundTasks()
@@ -201,7 +215,7 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
 
     def accept_own(self) -> ServerLink:
         """Return the end of a link from this process."""
-        credentials = self._credentials
+        credentials = self.credentials
         return ServerLink(self, "local", lambda: credentials.loaded.pem[2] if credentials else b"")
 
     def _accept(self, connection: socket.socket, address: str) -> None:
@@ -214,7 +228,7 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
     async def _shake_hands(self, connection: socket.socket, address: str) -> None:
         host, _, port = address.rpartition(":")
         link = ServerLink(self, f"ipv{6 if ':' in host else 4}:{join_address(host, int(port))}")  # As gRPC names it.
-        context = self._credentials.loaded.server_context if self._credentials else None
+        context = self.credentials.loaded.server_context if self.credentials else None
         try:
             async with asyncio.timeout(HANDSHAKE_S):
                 await link.loop.connect_accepted_socket(lambda: link, connection, ssl=context)

@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec import structs
+
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.api.v1.task_pb2 import JournalEntry
@@ -65,7 +67,7 @@ class AttemptQuotas:
         No limit can stop a call that blocks the event loop, so after one has exceeded a limit, the task itself waits.
         """
         if call := self._instance.overdrawn.get(key := (self._assignment.user, self._assignment.name)):
-            smallest = replace(call, tokens=1, cost_usd=call.cost_usd and 10**-USD_DIGITS)
+            smallest = structs.replace(call, tokens=1, cost_usd=call.cost_usd and 10**-USD_DIGITS)
             self._instance.settle(await self._reserve(smallest, is_forced=False), Usage())
             self._instance.overdrawn.pop(key, None)
         self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
@@ -97,7 +99,9 @@ class AttemptQuotas:
                 reservation_id = await self._reserve(call, is_forced)
             except (QuotaExceeded, QuotaTooSmall) as error:
                 if call.is_sent and not is_forced:
-                    self._instance.overdrawn[self._assignment.user, self._assignment.name] = replace(call, record=None)
+                    self._instance.overdrawn[self._assignment.user, self._assignment.name] = structs.replace(
+                        call, record=None
+                    )
                     is_forced = True
                 elif isinstance(error, QuotaTooSmall):
                     raise

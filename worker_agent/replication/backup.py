@@ -225,7 +225,9 @@ class Backup:
             self._truncate(limit)
         self._next_epoch = append.next_epoch
         self._committed = max(self._committed, append.committed_sequence)
-        self._primary_digest = digest_from_proto(append)
+        # Keep the digest whose counterpart is being computed, or a slow disk would never get to compare one.
+        if not (self._primary_digest and self._primary_digest.sequence == disk.applying > disk.position.applied):
+            self._primary_digest = digest_from_proto(append)
         heard_at = Monotonic(append.heard_at_us.get(self._core.node_id, 0) / 1e6)
         if self._fresh_next is None and self.fresh_at < heard_at <= now:
             self._fresh_next = (append.committed_sequence, heard_at)

@@ -79,7 +79,7 @@ class Disk:
         self.last_epoch = 0
         self.applying = 0
         self.digest: Digest | None = None
-        """The digest returned by the latest ApplyLog."""
+        """The latest digest that the store has reported. It may be older than the applied position."""
         self.operations: deque[StoreOperation] = deque()
         self._counts: dict[type, int] = {}
         self._runs: list[tuple[int, int]] = [(0, 0)]

@@ -117,7 +117,7 @@ class Primary:
 
     @property
     def is_idle(self) -> bool:
-        """Whether an ack needs no further processing, which is the common case."""
+        """Whether it has no write, barrier or handoff in progress."""
         return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
     @property

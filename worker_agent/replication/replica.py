@@ -213,13 +213,6 @@ class Replica:
                     return not (isinstance(event.operation, ApplyLog) and role.has_applied_all)
             case PeerMessage():
                 self._on_message(now, event)
-                if (
-                    event.is_response
-                    and isinstance(role, Primary)
-                    and role.is_idle
-                    and event.message.HasField("acknowledge")
-                ):
-                    return False
             case Assigned():
                 self._on_assigned(now, event)
             case PrepareEpoch(epoch):

@@ -257,23 +257,15 @@ class BufferedReader:
         rows = {name: self._users[name].rows for name in users}
         with self.transaction():
             stored, replaced = self._stored.describe_rows([(name, key) for name in rows for key in rows[name] or [""]])
-        sizes = {}
-        for name, own in rows.items():
-            old = UserSize(*stored.get(name, (0, 0)))
-            removed = [len(key.encode()) + replaced[name, key] for key in own if (name, key) in replaced]
-            added = [len(key.encode()) + len(value) for key, (_, value) in own.items() if value is not None]
-            sizes[name] = old, UserSize(old.keys + len(added) - len(removed), old.bytes + sum(added) - sum(removed))
-        return sizes
+        old = {name: UserSize(*stored.get(name, (0, 0))) for name in rows}
+        return {name: (old[name], _resized(old[name], name, own, replaced)) for name, own in rows.items()}
 
     def size_before(self, user: str, end_key: str) -> UserSize:
         rows = self._users[user].rows if user in self._users else {}
-        values = {key: value for key, (_, value) in rows.items() if key < end_key}
+        rows = {key: row for key, row in rows.items() if key < end_key}
         with self.transaction():
-            stored = self._stored.size_before(user, end_key)
-            _, replaced = self._stored.describe_rows([(user, key) for key in values])
-        removed = [len(key.encode()) + length for (_, key), length in replaced.items()]
-        added = [len(key.encode()) + len(value) for key, value in values.items() if value is not None]
-        return UserSize(stored.keys + len(added) - len(removed), stored.bytes + sum(added) - sum(removed))
+            _, replaced = self._stored.describe_rows([(user, key) for key in rows])
+            return _resized(self._stored.size_before(user, end_key), user, rows, replaced)
 
     def request(self, user: str, request_id: str) -> int | None:
         if (buffered := self._users.get(user)) is not None and request_id in buffered.requests:
@@ -285,3 +277,12 @@ class BufferedReader:
 
     def applied(self) -> int:
         return self.buffered_until if self._users else self._stored.applied()
+
+
+def _resized(
+    size: UserSize, user: str, rows: dict[str, tuple[int, bytes | None]], replaced: dict[tuple[str, str], int]
+) -> UserSize:
+    """Return a size after buffered rows have replaced the stored ones, whose values have these lengths."""
+    removed = [len(key.encode()) + replaced[user, key] for key in rows if (user, key) in replaced]
+    added = [len(key.encode()) + len(value) for key, (_, value) in rows.items() if value is not None]
+    return UserSize(size.keys + len(added) - len(removed), size.bytes + sum(added) - sum(removed))

@@ -147,7 +147,6 @@ class ShardStore:
         self._mark_file = MarkFile(path)
         self._reader: StoreReader | None = None
         self._is_compact = False
-        self._digest: tuple[Meta | None, Digest] = None, Digest(0, 0, 0)
         try:
             with translate_errors(path):
                 connection = connect_writer(path)
@@ -240,16 +239,9 @@ class ShardStore:
         is_prepared = self.log_token > 0 and self._mark_file.is_mapped
         return is_prepared and bool(self._meta.is_complete) and not self._writer.has_failed
 
-    @property
-    def user_count(self) -> int:
-        """The number of users that have keys."""
-        return self._meta.users
-
     def digest(self) -> Digest:
         """Return the digest of the applied rows, without I/O."""
-        if self._digest[0] is not (meta := self._meta):
-            self._digest = meta, Digest(meta.applied, from_stored(meta.digest), meta.rows)
-        return self._digest[1]
+        return Digest(self._meta.applied, from_stored(self._meta.digest), self._meta.rows)
 
     def stats(self) -> StoreStats:
         """Return size statistics. Only the median needs a query, and it is cached until the rows change."""

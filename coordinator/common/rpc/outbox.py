@@ -60,7 +60,7 @@ class Outbox(Generic[Sent]):
     async def take(self) -> list[Sent] | None:
         """Wait for the next sendable part. Return [] if only an ack is due, or None once the outbox has ended."""
         while not self.is_over:
-            if not self.is_empty and self._has_room:
+            if self._waiting and self._has_room:
                 return self._part()
             if self._is_ack_due:
                 return []
@@ -76,7 +76,7 @@ class Outbox(Generic[Sent]):
     def record_ack(self, part: int) -> None:
         """Record that the peer has read everything up to `part`."""
         self._acked_part = max(self._acked_part, part)
-        if not self.is_empty:
+        if self._waiting:
             self._changed.set()
 
     def note_read(self, part: int) -> None:
@@ -97,11 +97,6 @@ class Outbox(Generic[Sent]):
     @property
     def _is_ack_due(self) -> bool:
         return self._read_part - self._ack_sent_part >= ACK_AFTER_PARTS
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no messages are queued."""
-        return not self._waiting
 
     def _part(self) -> list[Sent]:
         part: list[Sent] = []

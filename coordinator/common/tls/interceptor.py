@@ -1,4 +1,4 @@
-"""Authorize and audit every call on a gRPC port.
+"""Authorize and audit every call on a gRPC port or a worker's peer port.
 
 The TLS handshake has verified that a trusted CA signed the caller's certificate. The interceptor checks the cluster
 name, the role (authorization.py), and revocation and membership (policy.py). It tracks open streams so that it can end

@@ -1,4 +1,4 @@
-"""Replacements for a worker's three gRPC transports, on the network of net.py. A node's address is its name."""
+"""Replacements for a worker's three transports, on the network of net.py. A node's address is its name."""
 
 from __future__ import annotations
 

@@ -63,6 +63,7 @@ class Oracle:
         self.unfinished: dict[str, Known] = {}
         self._kernel, self._scripts = kernel, scripts
         self._logs: dict[str, Known] = {}
+        self._lengths: dict[tuple[int, str, str], int] = {}
 
     def commit(self, record: Effects) -> int:
         """Add a record to the history, and return its version."""
@@ -80,7 +81,7 @@ class Oracle:
         for key, value in puts.items():
             prefix, log = key[:-10], key[-10:-8]
             if key.startswith(rows.LOG) and log in (rows.STEPS, rows.OUTPUTS):
-                self._on_entries(self._logs[prefix], log, JournalBatch.FromString(value))
+                self._on_entries(self._logs[prefix], log, JournalBatch.FromString(value), int(key[-8:], 16))
         if any(row.task.serial for row in changed):
             serial = [each.row.task for each in self.unfinished.values() if each.row.task.serial]
             running = [task.id for task in serial if task.user == user and task.state == RUNNING]
@@ -112,8 +113,11 @@ class Oracle:
         if task.state in FINAL_STATES:
             self.unfinished.pop(task.id, None)
 
-    def _on_entries(self, known: Known, log: str, batch: JournalBatch) -> None:
-        for entry in map(JournalEntry.FromString, batch.entries):
+    def _on_entries(self, known: Known, log: str, batch: JournalBatch, last: int) -> None:
+        count = last - self._lengths.get((known.row.task.sequence, known.row.task.id, log), 0)
+        assert 0 < count <= len(batch.entries), f"a row of {known.row.task.id} does not continue its log"
+        self._lengths[known.row.task.sequence, known.row.task.id, log] = last
+        for entry in map(JournalEntry.FromString, batch.entries[-count:]):  # The others were in the row it replaces.
             if log == rows.OUTPUTS:
                 known.outputs.append((entry.kind, entry.value))
             else:

@@ -20,7 +20,7 @@ import traceback
 from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
@@ -171,7 +171,7 @@ class _Recording:
                         self._inputs = decode_inputs(entry.value)
                     elif log != "lines" and entry.kind != "call" and entry.attempt <= self._attempt.number:
                         self._entries.append(
-                            JournalEntry(*(getattr(entry, each.name) for each in fields(JournalEntry)))
+                            JournalEntry(*(getattr(entry, name) for name in JournalEntry.__struct_fields__))
                         )
                     if entry.child_id and (child := Child.of(entry)):
                         self._child_ids[child.key] = entry.child_id

@@ -88,7 +88,7 @@ class Channel(FrameProtocol):
         is_strict: bool = False,
     ) -> None:
         super().__init__(FRAME_BYTES_MAX)
-        self.closed: asyncio.Future[None] = self.loop.create_future()
+        self._closed: asyncio.Future[None] = self.loop.create_future()
         self._decode_request = _decoder(requests)
         self._serve = serve
         self._serve_at_once = serve_at_once
@@ -130,14 +130,14 @@ class Channel(FrameProtocol):
         """Return once the connection has ended or carried an invalid frame. Cancellation ends it."""
         self._owner = asyncio.current_task()
         try:
-            await self.closed
+            await self._closed
         finally:
             self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
-        if not self.closed.done():
-            self.closed.set_result(None)
+        if not self._closed.done():
+            self._closed.set_result(None)
         for work in self._serving.values():
             work.cancel()
         for _, reply in self._replies.values():

@@ -149,9 +149,9 @@ class WebhookRoutes:
         if task is not None and task.state == task_pb2.TASK_STATE_SUCCEEDED:
             if (large := parse_reference(task.result)) and large.size_bytes > RESULT_BYTES_MAX:
                 raise PayloadTooLarge(f"the result of task {task.id} exceeds {RESULT_BYTES_MAX} bytes; return less")
-            answer = replace(answer, state="succeeded", result=await load_value(blobs, task.result or "null"))
+            answer = AnswerWebhook(raw, accepted.id, "succeeded", await load_value(blobs, task.result or "null"))
         elif task is not None:
-            answer = replace(answer, state="failed")
+            answer = AnswerWebhook(raw, accepted.id, "failed")
         return await self._call(answer)
 
     async def _call(self, command: Request[R]) -> R:

@@ -149,9 +149,11 @@ async def test_a_silent_peer_is_dropped(pair: Pair, monkeypatch: pytest.MonkeyPa
         [encode([(OPEN, 1, b"no opening")])],
         [encode([(PIECE, 1, bytes(1 << 20))])] * 17,
         [encode([(OPEN, 1, encode((FOLLOW, None, [])))]), *[encode([(MESSAGE, 1, bytes(1 << 20))])] * 5],
+        [encode([(OPEN, each, encode((FOLLOW, None, []))), (MESSAGE, each, bytes(3 << 20))]) for each in range(1, 50)],
+        [encode([(OPEN, each, encode(("/other", None, []))) for each in range(10_000)])],
         [bytes(calls.FRAME_BYTES_MAX + 1)],
     ],
-    ids=["no frame", "no call", "endless message", "beyond the window", "large frame"],
+    ids=["no frame", "no call", "endless message", "beyond the window", "many windows", "many messages", "large frame"],
 )
 async def test_a_peer_that_breaks_the_protocol_loses_only_its_link(pair: Pair, frames: list[bytes]) -> None:
     reader, writer = await asyncio.open_connection(*split_address(pair.server.address))

@@ -527,6 +527,7 @@ async def test_a_direct_handoff_updates_the_shard_view(host: tuple[Shards, Peers
     assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
     handoff = replication_pb2.Handoff(successor="w1", holders=["w1", "w2"])
     shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, handoff=handoff), False)
+    await shards.changed()
     shard = shards.shards[0]
     assert (shard.view.epoch, shard.view.role, shard.view.primary) == (2, ReplicaRole.PRIMARY, "w1")
     shards.follow([replace(FOLLOWING, is_initialized=True)], {}, 0)

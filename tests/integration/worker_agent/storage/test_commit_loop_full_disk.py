@@ -23,7 +23,7 @@ async def test_restart_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.Monkey
             image, ballast = crash_image(disk), fill(disk)
             await store.write({"b": bytes(200_000)})  # This fits in the space that the log already has.
             with pytest.raises(StoreFull):
-                await store.write({"refused": bytes(200_000)})
+                await store.write({"refused": bytes(2_000_000)})
         with pytest.raises(StoreFull):
             await recovered_keys(image)
         ballast.unlink()

@@ -140,7 +140,7 @@ def test_draining_a_stateless_instance_waits_for_its_task(cli: Cli, client: Clus
     (view,) = client.nodes.list(node_id="w3").nodes
     assert (view.node.is_stateless, view.replicas, view.jobs) == (True, 0, 0)
     task = client.tasks.submit("hold", {"path": str(tmp_path / "go")})
-    wait_until(lambda: client.nodes.list(node_id="w3").nodes[0].metrics.running_tasks, "the task runs")
+    wait_until(lambda: client.nodes.list(node_id="w3").nodes[0].metrics.running_tasks == 1, "only this task runs")
     assert "tasks left: 1" in cli("nodes drain w3 --wait --wait-timeout 0.1", 1)
     (tmp_path / "go").touch()
     cli("nodes drain w3 --wait")

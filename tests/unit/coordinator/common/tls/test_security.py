@@ -25,6 +25,7 @@ from coordinator.api.v1 import (
     enrolment_pb2,
     keys_pb2,
     launch_pb2,
+    link_pb2,
     metrics_pb2,
     provisioning_pb2,
     quota_pb2,
@@ -196,6 +197,7 @@ def services() -> list[ServiceDescriptor]:
         *own,
         access_pb2,
         keys_pb2,
+        link_pb2,
         blob_pb2,
         user_pb2,
         bottleneck_pb2,
@@ -233,7 +235,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"DeleteDefinitions"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
-    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota"}
+    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
@@ -248,7 +250,13 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
                 expected &= name != "GetPoolStats"
-            elif "DispatchService" in method or name in ("Open", "GetWorkerConfig", "GetClusterKeys", "RegisterApp"):
+            elif "DispatchService" in method or name in (
+                "Open",
+                "GetWorkerConfig",
+                "GetClusterKeys",
+                "RegisterApp",
+                "GetPeerAddress",
+            ):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
