@@ -95,7 +95,7 @@ class Workload:
             assert entry is not None
             assert json.loads(entry.value) == history
         assert not self.client.tasks.list(states=["waiting", "running", "failed"]).tasks
-        assert any(task.failures for task in self._finished.values()), "no attempt was lost"
+        assert any(len(task.attempts) > 1 for task in self._finished.values()), "no attempt was lost"
 
 
 def inject_faults(cluster: LocalCluster, work: Workload) -> None:
