@@ -180,7 +180,8 @@ class WorkerAgent:
         async with AsyncExitStack() as stack:
             await self._start(stack)
             self.ready.set()
-            _log.info("worker %s ready: grpc=%s http=%s", self._settings.id, self.grpc_address, self.http_address)
+            addresses = self.grpc_address, self.http_address, self._server.links.address or "none"
+            _log.info("worker %s ready: grpc=%s http=%s peer=%s", self._settings.id, *addresses)
             stop = asyncio.create_task(self._stop.wait())
             awaited: set[asyncio.Future[Any]] = {stop, self._driver.ended}
             try:
@@ -538,6 +539,7 @@ class WorkerAgent:
         if self._executor is not None and (gap := self._executor.sandboxes.gap):
             metrics.confinement_gaps.append(gap)
         metrics.source_problems.extend(self._sources.problems)
+        metrics.unreachable_peer_ports.update(self._links.unreachable_ports())
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms

@@ -1582,6 +1582,9 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """How far its wall clock is ahead of the cluster's time; 0 while within raft.clock_offset_warn_s."""
     source_problems: Sequence[str] = field(default_factory=list)
     """Why the sources that it consumes make no progress."""
+    unreachable_peer_ports: Mapping[str, str] = field(default_factory=dict)
+    """By gRPC address, the workers that lately answered there but not on their peer port: that port, and the
+    error."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

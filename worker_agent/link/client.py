@@ -26,6 +26,8 @@ from worker_agent.link.server import LinkServer, Metadata
 CONNECT_S = 3.0
 IDLE_PINGS_MAX = 12
 """A link without calls is closed after so many periods. A handshake costs as much as a thousand messages."""
+FAILURE_REPORTED_S = 120.0
+"""Longer than the masters' pause between two tries to copy a shard to a worker."""
 
 
 class _ClientLink(Link):
@@ -83,6 +85,13 @@ class Links:
         """Those with an earlier certificate. They stay open for the calls in progress."""
         self._own: tuple[str, LinkServer] | None = None
         self._dials = BackgroundTasks()
+        self._failures: dict[str, tuple[float, str]] = {}
+        """By gRPC address, when and why the last dial failed, if it got as far as the peer port."""
+
+    def unreachable_ports(self) -> dict[str, str]:
+        """Return the recent failures to connect to the peer port of a running worker, by its gRPC address."""
+        since_s = asyncio.get_running_loop().time() - FAILURE_REPORTED_S
+        return {address: why for address, (at_s, why) in self._failures.items() if at_s > since_s}
 
     def set_own(self, address: str, server: LinkServer) -> None:
         """Reach this worker's own address without a socket."""
@@ -137,7 +146,7 @@ class Links:
 
     async def _dial(self, link: _ClientLink) -> None:
         credentials, target = self._credentials, f"worker at {link.name}"
-        options: dict[str, Any] = {}
+        address, options = "", dict[str, Any]()
         if credentials:
             name = role_dns_name(credentials.identity.cluster, Role.WORKER)
             options = {"ssl": credentials.loaded.client_context, "server_hostname": name}
@@ -146,13 +155,18 @@ class Links:
                 address = await self._find(link.name)
                 target = f"the peer port {address} of the {target}"
                 await link.loop.create_connection(lambda: link, *split_address(address), **options)
+            self._failures.pop(link.name, None)
         except (OSError, CoordinatorError) as error:
+            reason = "timed out" if isinstance(error, TimeoutError) else reason_of(error)
+            self._failures.pop(link.name, None)
+            if address:
+                self._failures[link.name] = link.loop.time(), f"{address} ({reason})"
             if link.transport:  # The time ran out just as it connected, and it may have sent something.
                 link.abort(error)
             elif isinstance(error, Forbidden | Unauthenticated):
                 link.fail(error)
             else:
-                link.fail(Unreachable(f"cannot connect to {target}: {reason_of(error)}"))
+                link.fail(Unreachable(f"cannot connect to {target}: {reason}"))
 
     async def _find(self, address: str) -> str:
         # A shared subchannel would still be backing off from an earlier failure.

@@ -475,6 +475,26 @@ class NodeMetrics(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnreachablePeerPortsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CPU_PERCENT_FIELD_NUMBER: _builtins.int
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     DISK_PERCENT_FIELD_NUMBER: _builtins.int
@@ -497,6 +517,7 @@ class NodeMetrics(_message.Message):
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     SOURCE_PROBLEMS_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_PEER_PORTS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -549,6 +570,10 @@ class NodeMetrics(_message.Message):
     def source_problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why the sources that it consumes make no progress."""
 
+    @_builtins.property
+    def unreachable_peer_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By gRPC address, the workers that lately answered there but not on their peer port: that port, and the error."""
+
     def __init__(
         self,
         *,
@@ -574,10 +599,11 @@ class NodeMetrics(_message.Message):
         rejected_per_s: _builtins.float = ...,
         clock_skew_ms: _builtins.int = ...,
         source_problems: _abc.Iterable[_builtins.str] | None = ...,
+        unreachable_peer_ports: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

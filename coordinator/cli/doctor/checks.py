@@ -71,6 +71,12 @@ def _reachability(survey: Survey) -> Results:
             yield result, f"cannot reach {daemon} from here: {ports}; {advice} its addresses and the firewall"
         if daemon.has_session is False and "gRPC" not in daemon.errors:
             yield "failed", f"{daemon} is running but sends no heartbeats; check its log and its route to the leader"
+        address = daemon.addresses["gRPC"]
+        callers = [each for each in survey.daemons if each.has_session and address in each.unreachable_peer_ports]
+        if callers and daemon.has_session:
+            port = f"the peer port of {daemon.id} at {callers[0].unreachable_peer_ports[address]}"
+            names = format_names([each.id for each in callers])
+            yield "failed", f"{names} could not connect to {port}; check its peer_address, peer_bind and the firewall"
     responding = [master for master in survey.status.masters if master.role != "unreachable"]
     reached = {daemon.id for daemon in survey.daemons if "gRPC" not in daemon.errors}
     for master in survey.status.masters:

@@ -6,6 +6,7 @@ import http.client
 import json
 import socket
 import time
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
@@ -46,6 +47,8 @@ class Daemon:
     """By port: "gRPC", "HTTP" or "gateway"."""
     errors: dict[str, str] = field(default_factory=dict)
     """Why a probe failed, by port."""
+    unreachable_peer_ports: Mapping[str, str] = field(default_factory=dict)
+    """The workers' peer ports to which it cannot connect, by their gRPC address."""
     version: str = ""
     certificate_expires_ms: int = 0
     certificate_problem: str = ""
@@ -143,6 +146,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
             Role.WORKER,
             view.node.id,
             {"gRPC": view.node.grpc_address, "HTTP": view.node.http_address, "gateway": gateways.get(view.node.id, "")},
+            unreachable_peer_ports=view.metrics.unreachable_peer_ports,
             version=view.node.version,
             certificate_expires_ms=view.metrics.certificate_expires_unix_ms,
             disk_percent=view.metrics.disk_percent or None,
