@@ -188,7 +188,9 @@ class Pool:
         entry.avoid, entry.version = claim.instance.id if has_failed else "", ""
         if succeeded:
             self.obstacles.note_recovery(entry.name, now_ms)
-        if succeeded or (has_failed and not is_late and not result.is_child_late):
+        # A silent instance is excluded while it is silent. A loss may also be due to this worker's own stall.
+        is_lost = result.outcome == task_pb2.ATTEMPT_OUTCOME_LOST
+        if succeeded or (has_failed and not (is_lost or is_late or result.is_child_late)):
             self.balancer.record(claim.instance.id, duration_ms, succeeded, now_s, entry.user)
         if (run := entry.run) is None:  # An adopted attempt's time includes the failover.
             return
@@ -429,7 +431,8 @@ class Pool:
     def usage(self) -> Counter[str]:
         """Return this pool's part of `Dispatcher.usage`."""
         usage = Counter({f"queue {self.name} {queue}": size for queue, size in self.queue_sizes.items()})
-        usage.update({f"failures {self.name} {name}": count for name, count in self.balancer.failures().items()})
+        failures = self.balancer.failures(self._clock.monotonic())
+        usage.update({f"failures {self.name} {name}": count for name, count in failures.items()})
         usage[f"retries {self.name}"] = len(self.obstacles.retrying)
         for lane in self.ready.lanes.values():
             usage[f"users {self.name} {lane.priority}"] += round(lane.weight)

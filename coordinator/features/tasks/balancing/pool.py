@@ -44,7 +44,9 @@ EJECTION_FAILURES = 5
 EJECTION_S = 30.0
 """Multiplied by the number of ejections since the instance's last success."""
 EJECTION_S_MAX = 300.0
-REPORT_LAG_S = 5.0
+REPORT_S = 10.0
+"""How long an ejection's failures are still reported. Any longer, and a dispatcher that ejected an instance late would
+make the others eject it a second time for the same failures."""
 FAILING_USERS_MAX = 1_000
 WARMTH_MIN = 0.1
 
@@ -57,7 +59,7 @@ class _Instance(Candidate):
     """Consecutive failed attempts."""
     other_failures: float = 0
     """The same for the other dispatchers."""
-    readmitted_s: float = -math.inf
+    reported_until_s: float = math.inf
     ejections: int = 0
     ejected_until_s: float | None = None
     warming_since_s: float = -math.inf
@@ -108,17 +110,16 @@ class PoolBalancer:
         instance.response_ms += (1 if self._is_stale(instance) else SMOOTHING) * (duration_ms - instance.response_ms)
         instance.last_result = self._results = self._results + 1
 
-    def failures(self) -> dict[str, int]:
+    def failures(self, now_s: float) -> dict[str, int]:
         """Return each failing instance's consecutive failures, for the other dispatchers."""
-        return {name: each.failures for name, each in self._instances.items() if each.failures}
+        instances = self._instances.values()
+        return {each.id: each.failures for each in instances if each.failures and now_s < each.reported_until_s}
 
     def set_other_failures(self, failures: Callable[[str], float], now_s: float) -> None:
         """Take the sums of the other dispatchers' `failures` by instance."""
         self._refresh(now_s)
         for instance in self._instances.values():
-            # The others readmit an instance a little later, and report its old failures until then.
-            is_current = now_s >= instance.readmitted_s + REPORT_LAG_S
-            instance.other_failures = failures(instance.id) if is_current else 0
+            instance.other_failures = failures(instance.id)
             self._eject_if_due(instance, now_s)
 
     def pick(self, algorithm: str, free: Mapping[str, int], request: Request, now_s: float) -> str | None:
@@ -199,6 +200,7 @@ class PoolBalancer:
         group = self._group(instance.status.is_dedicated)
         if sum(each.ejected_until_s is not None for each in group) < self._ejected_max(group):
             instance.ejections += 1
+            instance.reported_until_s = now_s + REPORT_S
             instance.ejected_until_s = now_s + min(EJECTION_S * instance.ejections, EJECTION_S_MAX)
             self._refresh_at_s = -math.inf
 
@@ -241,7 +243,7 @@ class PoolBalancer:
                 if not instance.excluded_reason:
                     instance.excluded_reason = f"ejected after {EJECTION_FAILURES} consecutive failed attempts"
             else:
-                instance.ejected_until_s, instance.readmitted_s = None, now_s
+                instance.ejected_until_s, instance.reported_until_s = None, math.inf
                 instance.failures = instance.other_failures = 0
                 self._start_warming(instance, min(until_s, now_s))
 

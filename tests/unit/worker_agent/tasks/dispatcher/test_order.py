@@ -141,6 +141,19 @@ def test_one_users_failures_eject_no_instance(fleet: Fleet) -> None:
     assert not any(each.excluded_reason for each in fleet.stats().instances)
 
 
+def test_an_instance_that_lost_its_attempts_gets_tasks_when_it_returns(fleet: Fleet) -> None:
+    """One silence loses them all at once, which is not five failures in a row."""
+    fleet.attach("w1", slots=6)
+    fleet.attach("w2", names=("second",))
+    tasks = [fleet.submit(user=f"user-{number}") for number in range(6)]
+    fleet.instances["w1"].is_frozen = True
+    fleet.wait(14)
+    assert all(fleet.task(each).losses for each in tasks)
+    fleet.instances["w1"].is_frozen = False
+    fleet.wait(1)
+    assert not any(each.excluded_reason for each in fleet.stats().instances)
+
+
 def test_new_users_do_not_starve_a_backlog(fleet: Fleet) -> None:
     """Each of them passes only the user who has just had a turn."""
     for _ in range(10):

@@ -48,6 +48,18 @@ class Pool:
         return "".join(each for each in self.free if self.balancer.excluded_reason(each, self.now_s))
 
 
+def test_a_late_dispatcher_does_not_cause_a_second_ejection() -> None:
+    """Both saw the same incident, one of them 8 s later."""
+    first, late = Pool("abc"), Pool("abc")
+    first.fail("a")
+    for second in range(1, 41):
+        first.now_s = late.now_s = 100.0 + second
+        if second == 8:
+            late.fail("a")
+        first.balancer.set_other_failures(Counter(late.balancer.failures(late.now_s)).__getitem__, first.now_s)
+    assert not first.excluded
+
+
 def test_every_algorithm_is_selectable() -> None:
     assert set(get_args(get_type_hints(PoolSettings)["balancer"])) == {"", *ALGORITHMS}
 
