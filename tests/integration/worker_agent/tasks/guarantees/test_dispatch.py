@@ -165,6 +165,8 @@ def test_a_slow_stage_holds_back_the_pipelines_callers(client: ClusterClient, ga
     for finished in range(12):
         with suppress(QueueFull):
             for user in (next(users) for _ in range(3)):
+                # An item that is running is in no buffer, so any number could enter meanwhile.
+                wait_until(lambda: not client.tasks.list(name="prepare", states=["running"]).tasks, "an idle stage")
                 items[user] = gate.submit("staged", user, user=user)
         assert len(items) - finished <= 12
         gate.open(gate.wait_count(finished + 1)[finished])
