@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from msgspec import Struct
+
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import NEVER_MS, Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
@@ -73,13 +75,14 @@ class ShardView:
     """ID of the backup that is being loaded; empty for a shard that is open to clients."""
     base_sequence: int = 0
     """Sequence number at which the shard's first stores start."""
+    has_absent: bool = False
+    """A worker has dropped out of the shard, and may return."""
 
 
-# Events and actions
+# Events and actions. A commit creates about twenty, and a frozen dataclass takes ten times as long as a Struct.
 
 
-@dataclass(frozen=True, slots=True)
-class Assigned:
+class Assigned(Struct, frozen=True):
     """A new assignment is durable and in effect.
 
     The first one carries the store's position; None there means that there is no usable store.
@@ -89,15 +92,13 @@ class Assigned:
     position: StorePosition | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class PrepareEpoch:
+class PrepareEpoch(Struct, frozen=True):
     """Persist an epoch early: its assignment is not in effect yet, or it is reserved for a handoff."""
 
     epoch: int
 
 
-@dataclass(frozen=True, slots=True)
-class Submit:
+class Submit(Struct, frozen=True):
     """Ask the primary to replicate a payload. Completes with a Settle that has the same token."""
 
     token: int
@@ -106,15 +107,13 @@ class Submit:
     """The record's timestamp."""
 
 
-@dataclass(frozen=True, slots=True)
-class Barrier:
+class Barrier(Struct, frozen=True):
     """Ask the primary to confirm that the applied rows are safe to read. Completes with a Settle."""
 
     token: int
 
 
-@dataclass(frozen=True, slots=True)
-class PeerConnected:
+class PeerConnected(Struct, frozen=True):
     """A stream to a worker has opened. No message from an older stream will arrive.
 
     A new replica receives this for each existing stream after its first Assigned.
@@ -123,15 +122,13 @@ class PeerConnected:
     node_id: str
 
 
-@dataclass(frozen=True, slots=True)
-class PeerLost:
+class PeerLost(Struct, frozen=True):
     """The stream to a worker ended."""
 
     node_id: str
 
 
-@dataclass(frozen=True, slots=True)
-class PeerMessage:
+class PeerMessage(Struct, frozen=True):
     """A message arrived. `is_response` is True if it came on a stream that this worker opened."""
 
     node_id: str
@@ -139,8 +136,7 @@ class PeerMessage:
     is_response: bool
 
 
-@dataclass(frozen=True, slots=True)
-class StoreDone:
+class StoreDone(Struct, frozen=True):
     """A store operation succeeded. Except for ReadChunk, operations complete in the order they were issued."""
 
     operation: StoreOperation
@@ -150,15 +146,13 @@ class StoreDone:
     chunk: CopyChunk | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Flushed:
+class Flushed(Struct, frozen=True):
     """The store has computed the digest of its applied rows, between two operations."""
 
     digest: Digest
 
 
-@dataclass(frozen=True, slots=True)
-class StoreFailed:
+class StoreFailed(Struct, frozen=True):
     """A store operation failed. Unless it was a ReadChunk, all other pending operations are dropped unstarted.
 
     If `position` is None, the store cannot report its position and none of its contents can be trusted.
@@ -183,29 +177,25 @@ ReplicaEvent = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class SeeEpoch:
+class SeeEpoch(Struct, frozen=True):
     """`Store.see_epoch`."""
 
     epoch: int
 
 
-@dataclass(frozen=True, slots=True)
-class AppendRecords:
+class AppendRecords(Struct, frozen=True):
     """`Store.append`."""
 
     records: tuple[LogRecord, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class TruncateLog:
+class TruncateLog(Struct, frozen=True):
     """`Store.truncate`."""
 
     last: int
 
 
-@dataclass(frozen=True, slots=True)
-class ApplyLog:
+class ApplyLog(Struct, frozen=True):
     """`Store.apply`; StoreDone carries the latest digest, which may be of an earlier position."""
 
     up_to: int
@@ -214,8 +204,7 @@ class ApplyLog:
     """Whether it must be that of `up_to`, which costs a flush. Pass the applied position to get only the digest."""
 
 
-@dataclass(frozen=True, slots=True)
-class ReadLog:
+class ReadLog(Struct, frozen=True):
     """`Store.read_log`, for a peer or to learn the local tail's epochs; StoreDone carries the records.
 
     Fails with KeyError if `first` was compacted. The replica then reissues the operations dropped after it.
@@ -225,36 +214,31 @@ class ReadLog:
     first: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReadChunk:
+class ReadChunk(Struct, frozen=True):
     """`Store.read_chunk` for a peer; StoreDone carries the chunk. The host may throttle it."""
 
     node_id: str
     cursor: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class BeginCopy:
+class BeginCopy(Struct, frozen=True):
     """`Store.begin_copy`."""
 
     start: int
     start_epoch: int
 
 
-@dataclass(frozen=True, slots=True)
-class MergeChunk:
+class MergeChunk(Struct, frozen=True):
     """`Store.merge_chunk`."""
 
     chunk: CopyChunk
 
 
-@dataclass(frozen=True, slots=True)
-class FinishCopy:
+class FinishCopy(Struct, frozen=True):
     """`Store.finish_copy`."""
 
 
-@dataclass(frozen=True, slots=True)
-class TryWrite:
+class TryWrite(Struct, frozen=True):
     """`Store.try_write`."""
 
 
@@ -272,8 +256,7 @@ StoreOperation = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class SendToPeer:
+class SendToPeer(Struct, frozen=True):
     """Send a request on this worker's outgoing stream, or a response on the stream that the peer opened."""
 
     node_id: str
@@ -281,8 +264,7 @@ class SendToPeer:
     is_response: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Settle:
+class Settle(Struct, frozen=True):
     """The result of a Submit or Barrier: the applied sequence number, or an error."""
 
     token: int
@@ -299,8 +281,7 @@ class Progress(enum.Enum):
     LOST = 4
 
 
-@dataclass(frozen=True, slots=True)
-class ReportReplica:
+class ReportReplica(Struct, frozen=True):
     """Send a report to the leader. Only a primary sets `caught_up` and `lagging`."""
 
     epoch: int
@@ -319,8 +300,7 @@ class ReportReplica:
 ReplicaAction = StoreOperation | SendToPeer | Settle | ReportReplica
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaStep:
+class ReplicaStep(Struct, frozen=True):
     """Actions to perform in order, and the latest time at which to call `on_advance`."""
 
     actions: tuple[ReplicaAction, ...] = ()

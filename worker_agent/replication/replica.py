@@ -24,7 +24,8 @@ or when the shard's previous instance was dropped.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
@@ -436,9 +437,12 @@ class Replica:
         inputs: tuple[object, ...]
         inputs = (view, role, state, self._lost_reason, core.block_reason, core.is_epoch_durable, core.is_unconfirmed)
         inputs += (core.fork, core.epoch_seen)
-        if inputs == self._report_inputs and (now < self._next_check_at or not self._may_lag_change(now)):
+        if inputs == self._report_inputs and now < self._next_check_at:
             return
-        self._report_inputs, self._next_check_at = inputs, Monotonic(now + LAG_CHECK_INTERVAL_S)
+        self._next_check_at = Monotonic(now + LAG_CHECK_INTERVAL_S)
+        if inputs == self._report_inputs and not self._may_lag_change(now):
+            return
+        self._report_inputs = inputs
         if self._lost_reason:
             report = ReportReplica(view.epoch, Progress.LOST, reason=self._lost_reason)
         elif role is None or not core.is_epoch_durable:

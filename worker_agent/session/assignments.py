@@ -197,6 +197,7 @@ class AssignmentTracker:
                 handoff_to=entry.handoff_to,
                 is_sealed=entry.seal,
                 parents=tuple(entry.parents),
+                has_absent=bool(shard.absent),
                 move_id=entry.move_id,
                 forks=tuple(map(fork_from_proto, shard.forks)),
                 recovery=recovery_from_proto(shard.recovery),

@@ -250,6 +250,7 @@ class Shard:
             self._summary = None
         elif self._queue is not None:
             self._queue.patience = 1 if self._replica.is_primary else BACKUP_PATIENCE
+            self._queue.buffer.keeps_log = self.view.has_absent or bool(self.view.joining)
         if self._replica is not None and (view := self._replica.view) is not None and view.epoch > self.view.epoch:
             self.view = view  # A direct handoff (replication/handoff.py) arrives before its assignment.
         current = (self.view.epoch, self.view.role, self.state, self._primary_id)

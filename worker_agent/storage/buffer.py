@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 
+from msgspec import structs
+
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
 from worker_agent.storage.database import BULK_RECORD_BYTES
@@ -62,6 +64,8 @@ class WriteBuffer:
         """Latest time of any applied record."""
         self.is_dirty = False
         """Whether there is anything to flush."""
+        self.keeps_log = True
+        """Whether any replica may have to catch up from the log. See `ShardStore.write_back`."""
         self.bulk_sequence = 0
         """The first large record, which should be flushed once it is applied, without waiting for more; or 0."""
         self._records: list[LogRecord] = []
@@ -157,7 +161,7 @@ class WriteBuffer:
     def flush(self) -> None:
         """Write the buffer to the store durably. Blocks. Call `clear` afterwards, on the reader's thread."""
         if self.is_dirty:
-            self.store.write_back(self._records, self.position.applied)
+            self.store.write_back(self._records, self.position.applied, keeps_log=self.keeps_log)
             self.store.release_memory()
 
     def clear(self) -> None:
@@ -174,7 +178,7 @@ class WriteBuffer:
             self.store, self._reader = store, None
         old, stored = self.position, store.position()
         if self.is_dirty:
-            self.position = replace(old, epoch_seen=stored.epoch_seen)
+            self.position = structs.replace(old, epoch_seen=stored.epoch_seen)
             return
         is_same_log = (stored.last, stored.last_epoch) == (old.last, old.last_epoch)
         self._records = [record for record in self._records if is_same_log and record.sequence > stored.applied]

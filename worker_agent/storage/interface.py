@@ -11,12 +11,13 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
+from msgspec import Struct
+
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError
 
 
-@dataclass(frozen=True, slots=True)
-class LogRecord:
+class LogRecord(Struct, frozen=True):
     """One record of a shard's replication log."""
 
     sequence: int
@@ -27,8 +28,7 @@ class LogRecord:
     """The change to apply. For user state, a serialized replication_pb2.Effects."""
 
 
-@dataclass(frozen=True, slots=True)
-class Digest:
+class Digest(Struct, frozen=True):
     """An order-independent digest of a shard's rows as of `sequence`."""
 
     sequence: int
@@ -36,8 +36,7 @@ class Digest:
     rows: int
 
 
-@dataclass(frozen=True, slots=True)
-class StorePosition:
+class StorePosition(Struct, frozen=True):
     """A store's log bounds, applied position and copy progress."""
 
     epoch_seen: int
@@ -74,8 +73,7 @@ class CopyChunk:
     """The rows, in an encoding specific to the store implementation."""
 
 
-@dataclass(frozen=True, slots=True)
-class StateItem:
+class StateItem(Struct, frozen=True):
     """One key of one user."""
 
     key: str
@@ -83,8 +81,7 @@ class StateItem:
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class UserSize:
+class UserSize(Struct, frozen=True):
     """A user's key count and total size."""
 
     keys: int = 0

@@ -24,6 +24,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, assert_never, cast
 
+from msgspec import structs
+
 from coordinator.common.model.errors import CoordinatorError, CorruptData
 from worker_agent.replication import interface
 from worker_agent.replication.interface import Flushed, StoreDone, StoreFailed
@@ -309,7 +311,7 @@ class StoreQueue:
             self._fail(operation, error)
         elif not self._is_closed:
             self._has_failed &= not isinstance(operation, interface.AppendRecords)
-            self._on_event(replace(done.result(), position=self.buffer.position))
+            self._on_event(structs.replace(done.result(), position=self.buffer.position))
         self.start()
 
     # Failures
@@ -345,7 +347,11 @@ class StoreQueue:
                 logged = self.buffer.records_from(self.store.position().last + 1)
                 self.store = await self._loop.run_in_executor(self._pool, reopen_store, self.store, logged)
                 self.buffer.refresh(self.store)
-                failed, self._reopen_at, self._is_readable = replace(failed, position=self.buffer.position), None, True
+                failed, self._reopen_at, self._is_readable = (
+                    structs.replace(failed, position=self.buffer.position),
+                    None,
+                    True,
+                )
                 break
             except Exception as error:
                 _log.warning("cannot reopen %s: %s", self.store.path, error)
@@ -353,7 +359,7 @@ class StoreQueue:
                     self._reopen_at = self._loop.time() + REOPEN_DELAY_S
                     break
                 if isinstance(error, CorruptData) or not isinstance(error, OSError | CoordinatorError):
-                    failed = replace(failed, error=error, position=None)
+                    failed = structs.replace(failed, error=error, position=None)
                     break
             await asyncio.sleep(REOPEN_DELAY_S)
         self._reopen_task = None
@@ -426,9 +432,9 @@ def _perform(store: ShardStore, operation: interface.StoreOperation) -> StoreDon
             return StoreDone(operation, store.position(), digest=digest)
         case interface.ReadLog(_, first):
             records = tuple(store.read_log(first, records_max=READ_RECORDS_MAX, bytes_max=READ_BYTES_MAX))
-            return replace(done, records=records)
+            return structs.replace(done, records=records)
         case interface.ReadChunk(_, cursor):
-            return replace(done, chunk=store.read_chunk(cursor, bytes_max=CHUNK_BYTES))
+            return structs.replace(done, chunk=store.read_chunk(cursor, bytes_max=CHUNK_BYTES))
         case interface.BeginCopy(start, start_epoch):
             preserve_store(store)
             store.begin_copy(start, start_epoch)

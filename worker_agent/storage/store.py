@@ -52,7 +52,7 @@ from worker_agent.storage.database import (
 )
 from worker_agent.storage.files import Mark, MarkFile, corruption_error, publish, remove_files, sidecar_path
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
-from worker_agent.storage.log import add_records, delete_after, log_bounds, log_records, trim
+from worker_agent.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.storage.reader import StoreReader
 from worker_agent.storage.rows import Tables
 from worker_agent.storage.scan import scrub
@@ -76,6 +76,8 @@ class StoreSettings:
 
 DEFAULT_SETTINGS = StoreSettings()
 COMPACT_CACHE_PAGES = 6
+LOG_TAIL_RECORDS = 32
+"""Even a short log keeps these. After a failover, a replica may resume from its applied position, which lags."""
 REQUESTS_EXPIRED_MAX = 1_000
 """Request ids expired per `apply` call, plus one for each applied record."""
 
@@ -326,14 +328,28 @@ class ShardStore:
         """Record that the write buffer has applied the log through `applied`. This survives a process crash."""
         self._mark_file.write_applied(self.log_token, applied)
 
-    def write_back(self, records: Sequence[LogRecord], up_to: int) -> None:
-        """Append those of the consecutive `records` that the log lacks and apply through `up_to`, atomically."""
-        self._write([record for record in records if record.sequence > self._last], up_to, is_flush=True)
+    def write_back(self, records: Sequence[LogRecord], up_to: int, *, keeps_log: bool = True) -> None:
+        """Append those of the consecutive `records` that the log lacks and apply through `up_to`, atomically.
+
+        Every in-sync replica has the applied records. While there is no other replica to catch up, pass
+        `keeps_log=False`. Most of them are then left out of the log, which halves the bytes written.
+        """
+        records = [record for record in records if record.sequence > self._last]
+        self._write(records, up_to, is_flush=True, skipped=0 if keeps_log else up_to - self._last - LOG_TAIL_RECORDS)
 
     def _write(
-        self, records: Sequence[LogRecord], up_to: int | None, *, keeps_tombstones: bool = False, is_flush: bool = False
+        self,
+        records: Sequence[LogRecord],
+        up_to: int | None,
+        *,
+        keeps_tombstones: bool = False,
+        is_flush: bool = False,
+        skipped: int = 0,
     ) -> None:
-        """Append records and optionally apply the log, in one transaction. It is durable if there are records."""
+        """Append records and optionally apply the log, in one transaction. It is durable if there are records.
+
+        If `skipped` is positive, the log begins after that many of the records.
+        """
         for expected, record in enumerate(records, self._last + 1):
             if record.sequence != expected:
                 raise ValueError(f"{self.path}: record {record.sequence} cannot follow {expected - 1}")
@@ -341,7 +357,7 @@ class ShardStore:
         applied: list[LogRecord] = []
         with self._writer.transaction(is_durable=bool(records)) as connection:
             if records:
-                add_records(connection, records)
+                add_records(connection, records[max(0, skipped) :])
                 token = renew_log_token(connection)
             if up_to is not None:
                 applied += log_records(connection, self.path, meta.applied + 1, min(up_to, self._last))
@@ -349,8 +365,12 @@ class ShardStore:
                 if len(applied) != max(0, up_to - meta.applied):
                     raise corruption_error(self.path, f"records are missing between {meta.applied} and {up_to}")
                 meta = self._apply_records(connection, applied, keeps_tombstones=keeps_tombstones)
+                kept = applied
+                if skipped > 0:
+                    delete_through(connection, self._last)
+                    first, log_bytes, kept = records[skipped].sequence, 0, applied[-LOG_TAIL_RECORDS:]
                 first, log_bytes = trim(
-                    connection, first, meta.applied, log_bytes + sum(len(record.payload) for record in applied),
+                    connection, first, meta.applied, log_bytes + sum(len(record.payload) for record in kept),
                     records_kept=self.settings.log_records_kept, bytes_kept=self.settings.log_bytes_kept,
                 )  # fmt: skip
         self._meta, self._first, self._log_bytes, self.log_token, self._median = meta, first, log_bytes, token, None

@@ -281,7 +281,7 @@ class StateSettings:
     request_id_ttl_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
     """How long request ids are kept to deduplicate retried writes, up to 100,000 per shard."""
     log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
-    """Log records kept per shard, up to 16 MiB, so that a returning replica can catch up without a full copy."""
+    """Log records kept, up to 16 MiB, while a replica is away, so that it can catch up without a full copy."""
     delete_delay_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
     """Minimum time for which a worker keeps a copy it no longer hosts. It deletes the copy only after the masters
     confirm that the key range is fully replicated elsewhere."""

@@ -9,8 +9,10 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from msgspec import structs
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic, WallMs
@@ -167,7 +169,7 @@ class Hosted:
         try:
             end = perform(self.store, operation)
             if isinstance(operation, ApplyLog) and not operation.needs_digest and self.worker._rng.random() < 0.7:
-                end = replace(end, digest=self._digest or end.digest)  # The write buffer has applied it.
+                end = structs.replace(end, digest=self._digest or end.digest)  # The write buffer has applied it.
             self._digest = end.digest or (self._digest if isinstance(operation, AppendRecords) else None)
         except (CoordinatorError, KeyError) as error:
             self._has_failed = True

@@ -219,6 +219,24 @@ def test_truncation_replaces_unapplied_records(store: ShardStore, keep: Keep) ->
     again.close()
 
 
+def test_a_flush_keeps_only_the_end_of_the_log_while_no_replica_is_away(tmp_path: Path, keep: Keep) -> None:
+    """The rows are the same either way, and what is not applied stays."""
+    records = [record(number, "ann", {f"k{number % 50}": b"%d" % number}) for number in range(1, 301)]
+    short, whole = (keep(create_store(tmp_path / name, *SHARD)) for name in ("short.db", "whole.db"))
+    for store in (short, whole):
+        store.write_back(records[:10], 5, keeps_log=store is whole)
+        assert store.position().first == 1
+        store.write_back(records[5:200], 190, keeps_log=store is whole)
+        store.write_back(records[190:], 295)
+    assert short.digest() == whole.digest()
+    short.close()
+    short = keep(open_store(tmp_path / "short.db", *SHARD))
+    assert (short.position().first, whole.position().first) == (159, 1)
+    assert short.read_log(159, records_max=999, bytes_max=1 << 20) == records[158:]
+    short.close()
+    whole.close()
+
+
 def test_log_trimming_keeps_unapplied_records(tmp_path: Path, keep: Keep) -> None:
     """Applied records leave beyond a number or their bytes; what is not applied stays, however much it is."""
     settings = StoreSettings(log_records_kept=16, log_bytes_kept=1_000)
