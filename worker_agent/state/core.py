@@ -440,10 +440,25 @@ class StateCore:
         if self._settings.min_in_sync < 2:
             return submitted
 
-        async def when_applied() -> int:
-            return await self._wait_for_min_in_sync(shard, await asyncio.shield(submitted))
+        acknowledged: Submitted = submitted.get_loop().create_future()
 
-        return _detach(when_applied())
+        def on_applied(applied: Submitted) -> None:
+            if not applied.cancelled() and not applied.exception() and self._is_below_min_in_sync(shard):
+                _detach(self._wait_for_min_in_sync(shard, applied.result())).add_done_callback(pass_on)
+            else:
+                pass_on(applied)
+
+        def pass_on(done: Submitted) -> None:
+            if done.cancelled() or acknowledged.cancelled():
+                acknowledged.cancel()
+            elif error := done.exception():
+                acknowledged.set_exception(error)
+                _retrieve_exception(acknowledged)
+            else:
+                acknowledged.set_result(done.result())
+
+        submitted.add_done_callback(on_applied)
+        return acknowledged
 
     async def _wait_for_min_in_sync(self, shard: HostedShard, version: int) -> int:
         """Wait until `min_in_sync` replicas are in sync, then return the locally applied `version`.

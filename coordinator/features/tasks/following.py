@@ -92,11 +92,13 @@ class FollowStream:
         self._requests: deque[FollowTasksRequest] = deque()
         self._has_requests = asyncio.Event()
 
-    def subscribe(self, task_id: str, after: TaskOutput | None, credential: TaskCredential | None) -> Subscription:
+    def subscribe(
+        self, task_id: str, key_hash: int, after: TaskOutput | None, credential: TaskCredential | None
+    ) -> Subscription:
         """Ask for a task's final record, and for its output after a position unless that is None."""
         number = next(self._numbers)
         self.request().subscriptions.add(number=number, id=task_id, after=after, credential=credential)
-        subscription = self.subscriptions[number] = Subscription(self, number, model.task_hash(task_id))
+        subscription = self.subscriptions[number] = Subscription(self, number, key_hash)
         return subscription
 
     def request(self) -> FollowTasksRequest:

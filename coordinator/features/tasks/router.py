@@ -105,8 +105,8 @@ class TaskRouter:
 
         `credential` is called for each request, because a grant is renewed.
         """
-        view = copy(self)
-        view._credential = credential
+        view = object.__new__(type(self))  # `copy` is slow, and the gateway needs a view for each request.
+        view.__dict__ = {**self.__dict__, "_credential": credential}
         return view
 
     def blobs(self, user: str) -> RemoteBlobs:
@@ -122,7 +122,7 @@ class TaskRouter:
             DefiniteError: It was refused, for example with UnknownTask, InvalidArguments or QueueFull.
             IndefiniteError: It may have been accepted. Submitting again is safe with an idempotency key.
         """
-        (outcome,) = await self.submit_many([submission])
+        outcome = await self._enqueue(submission, await self.calls.map.table(self._timeout_s), _current_trace_context())
         if isinstance(outcome, CoordinatorError):
             raise outcome
         return outcome
@@ -330,46 +330,31 @@ class TaskRouter:
 
     async def wait(self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None) -> Task:
         """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
-        async with aclosing(self._follow(task_id, None)) as updates:
-            while not (update := await anext(updates)).HasField("task"):
+        follow = _Follow(self, task_id, None)
+        try:
+            while not (update := await follow.next()).HasField("task"):
                 on_waiting(waiting_line(task_id, update))
             return update.task
+        finally:
+            follow.close()
 
-    def stream(
+    async def stream(
         self, task_id: str, after: task_pb2.TaskOutput | None = None
     ) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
         """Yield a task's output after the given position. The last update has the final record."""
-        return self._follow(task_id, after or task_pb2.TaskOutput())
-
-    async def _follow(
-        self, task_id: str, after: task_pb2.TaskOutput | None
-    ) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
-        place, failure = model.task_hash(task_id), None
-        await self.calls.map.table(self._timeout_s)  # Fail if the cluster has never been reachable.
-        while True:
-            subscription: Subscription | None = None
-            try:
-                stream = await self._stream_to(place, failure)
-                subscription = stream.subscribe(task_id, after, self._credential() if self._credential else None)
-                while not (update := await subscription.next()).HasField("task"):
-                    if update.output:
-                        last, failure = update.output[-1], None
-                        after = task_pb2.TaskOutput(stage=last.stage, index=last.index, attempt=last.attempt)
-                    yield update
+        follow = _Follow(self, task_id, after or task_pb2.TaskOutput())
+        try:
+            while not (update := await follow.next()).HasField("task"):
                 yield update
-                return
-            except CoordinatorError as error:
-                if not may_retry(error):
-                    raise
-                await asyncio.sleep(RECONNECT_S if failure else 0)
-                failure = error.with_traceback(None)
-            finally:
-                if subscription:
-                    subscription.close()
+            yield update
+        finally:
+            follow.close()
 
-    async def _stream_to(self, place: int, failure: CoordinatorError | None) -> FollowStream:
-        """Make one attempt to reach the owner of a key hash. Pass the previous attempt's error to re-route."""
-        table = await self.calls.map.table(self._timeout_s)
+    async def subscribe(
+        self, task_id: str, after: task_pb2.TaskOutput | None, failure: CoordinatorError | None
+    ) -> Subscription:
+        """Make one attempt to follow a task at its owner. Pass the previous attempt's error to re-route."""
+        place, table = model.task_hash(task_id), await self.calls.map.table(self._timeout_s)
         if failure is not None and not isinstance(failure, errors.Overloaded):
             table = await self.calls.refresh_or_keep(self.calls.clock(self._timeout_s), table)
         if not (address := table.locate_hash(place).address):
@@ -379,7 +364,7 @@ class TaskRouter:
             if not (stream := self._streams.get(address)) or not stream.is_open:
                 stream = self._streams[address] = FollowStream(link, self.calls)
                 self._background.spawn(stream.run())
-        return stream
+        return stream.subscribe(task_id, place, after, self._credential() if self._credential else None)
 
     async def _get_stage(self, task_id: str) -> Task:
         return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id, is_stage=True))
@@ -545,6 +530,40 @@ class TaskRouter:
         self._pending.add(future)
         future.add_done_callback(self._pending.discard)
         return future
+
+
+class _Follow:
+    """One caller's updates of a task, from whichever worker owns it."""
+
+    def __init__(self, router: TaskRouter, task_id: str, after: task_pb2.TaskOutput | None) -> None:
+        self._router = router
+        self._task_id = task_id
+        self._after = after
+        self._subscription: Subscription | None = None
+
+    async def next(self) -> task_pb2.TaskUpdate:
+        """Return the next update, waiting through outages unless the cluster has never been reachable."""
+        failure = None
+        while True:
+            try:
+                if self._subscription is None:
+                    self._subscription = await self._router.subscribe(self._task_id, self._after, failure)
+                if (update := await self._subscription.next()).output:
+                    last = update.output[-1]
+                    self._after = task_pb2.TaskOutput(stage=last.stage, index=last.index, attempt=last.attempt)
+                return update
+            except CoordinatorError as error:
+                if not may_retry(error) or self._router.calls.map.cached is None:
+                    raise
+                self.close()
+                await asyncio.sleep(RECONNECT_S if failure else 0)
+                failure = error.with_traceback(None)
+
+    def close(self) -> None:
+        """Unsubscribe."""
+        if self._subscription:
+            self._subscription.close()
+            self._subscription = None
 
 
 def describe_silent(shard_ids: Sequence[int]) -> str:

@@ -114,7 +114,8 @@ class Replay:
         self._root = Scope(current_caller())
         self._error: BaseException | None = None
         """Ends the attempt even if the handler catches it."""
-        self._positions = WeakKeyDictionary[Any, Position]({self._root.owner: Position(0, is_main=True)})
+        self._positions: WeakKeyDictionary[Any, Position] = WeakKeyDictionary()
+        self._positions[self._root.owner] = Position(0, is_main=True)
 
     @cached_property
     def _reads(self) -> Reads:

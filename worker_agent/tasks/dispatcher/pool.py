@@ -286,7 +286,8 @@ class Pool:
         self.wake_at_s = min(wakes_s)
 
     def _claim_slots(self, free: list[Offer], now_s: float, now_ms: int) -> None:
-        ready, skipped = self.ready, set[Lane]()
+        ready = self.ready
+        skipped: set[Lane] = set()
         for _ in range(CLAIMS_PER_TURN):
             if not free or not (lanes := [lane for lane in ready.lanes.values() if lane not in skipped]):
                 return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import AsyncGenerator, Iterable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
 from aiohttp import web
 
@@ -32,6 +32,21 @@ async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
 
 async def read_arguments(request: web.Request, store: BlobStore, bytes_max: int) -> str:
     """Return a body as text, or upload a large one and return its reference. The owner validates either."""
+    body: bytes | Reference
+    has_arrived = request.content.is_eof() and "Content-Encoding" not in request.headers
+    if has_arrived and request.content.total_bytes <= min(bytes_max, PAYLOAD_INLINE_BYTES_MAX):
+        body = request.content.read_nowait()
+    else:
+        body = await _read_or_upload(request, store, bytes_max)
+    if isinstance(body, Reference):
+        return str(body)
+    with suppress(UnicodeError):
+        if not split_reference(text := body.removeprefix(codecs.BOM_UTF8).decode()):
+            return text
+    raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8")
+
+
+async def _read_or_upload(request: web.Request, store: BlobStore, bytes_max: int) -> bytes | Reference:
     too_large = PayloadTooLarge(f"the request body exceeds tasks.payload_bytes_max ({bytes_max} bytes); send less")
 
     async def limited() -> AsyncGenerator[bytes, None]:
@@ -54,13 +69,8 @@ async def read_arguments(request: web.Request, store: BlobStore, bytes_max: int)
         async for data in body:
             start += data
             if len(start) > PAYLOAD_INLINE_BYTES_MAX:
-                return str(await transfer.upload(store, whole()))
-    try:
-        if not split_reference(text := start.decode("utf-8-sig")):
-            return text
-    except UnicodeError:
-        pass
-    raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8")
+                return await transfer.upload(store, whole())
+    return bytes(start)
 
 
 def split_pieces(text: str) -> list[Piece]:

@@ -56,6 +56,7 @@ KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+_PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 Query = TypeVar("Query", bound=schema.Query)
 UserQuery = TypeVar("UserQuery", bound=schema.UserQuery)
@@ -79,6 +80,7 @@ class TaskRoutes:
         self._unrestricted_router = router
         self._verifier = verifier
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waits: set[asyncio.Timeout] = set()
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to register."""
@@ -110,6 +112,9 @@ class TaskRoutes:
     def release_waiters(self) -> None:
         """End all waits and streams early, for shutdown. Their callers continue on another instance."""
         self._released.cancel()
+        for timeout in self._waits:
+            if not timeout.expired():
+                timeout.reschedule(0)
 
     async def _openapi(self, request: web.Request) -> web.Response:
         token, router = await self.authorize(request, "ListTasks")
@@ -312,22 +317,27 @@ class TaskRoutes:
     async def authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
         """Return the caller's token, and a router that has only its authority."""
         with audited(request, method):
-            token = await self._verifier.authorize(_secret(request), f"/coordinator.api.v1.TaskService/{method}")
+            token = await self._verifier.authorize(
+                secret := _secret(request), f"/coordinator.api.v1.TaskService/{method}"
+            )
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
-        credential = task_pb2.TaskCredential(token=_secret(request))
+        credential = task_pb2.TaskCredential(token=secret)
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
     async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.Task | None:
         """Return the final record, or None if the task does not finish in time."""
         if not wait_s:
             return None
-        waiter = asyncio.create_task(router.wait(task_id))
         try:
-            await self.wait_or_release(waiter, wait_s)
-            return waiter.result() if waiter.done() else None
-        finally:
-            waiter.cancel()
+            async with asyncio.timeout(0 if self._released.done() else wait_s) as timeout:
+                self._waits.add(timeout)
+                try:
+                    return await router.wait(task_id)
+                finally:
+                    self._waits.remove(timeout)
+        except TimeoutError:
+            return None
 
     async def wait_or_release(self, work: asyncio.Future[Any], timeout_s: float) -> bool:
         """Wait until `work` ends or waiters are released. Return False on timeout."""
@@ -444,7 +454,7 @@ def _parse_submission(request: web.Request, query: schema.SubmitQuery) -> task_p
             on_busy=parse_on_busy(query.on_busy or ""),
             idempotency_key=request.headers.get("Idempotency-Key", ""),
             trace_context=trace_context(request),
-            **query.model_dump(exclude={"wait_s", "priority", "on_busy"}),
+            **{name: value for name, value in vars(query).items() if value and name not in _PARSED_OPTIONS},
         )
     except UnicodeError:
         raise InvalidRequest("a header contains invalid characters; encode it as UTF-8") from None
@@ -455,7 +465,7 @@ def _parse_query(request: web.Request, query: type[Query]) -> Query:
     # Either ambiguity could select the wrong user. Invalid UTF-8 is decoded to U+FFFD.
     if len(values) != len(request.query):
         raise InvalidRequest("a query parameter is repeated; give each one once")
-    if any("\ufffd" in value for value in values.values()) or not request.raw_path.isascii():
+    if "\ufffd" in "".join(values.values()) or not request.raw_path.isascii():
         raise InvalidRequest("the URL contains invalid characters; percent-encode it as UTF-8")
     try:
         return query.model_validate(values)

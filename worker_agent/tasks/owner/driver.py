@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -169,6 +169,11 @@ class Driver:
         self._request_turn()
         return answer
 
+    def settle_all(self, homes: Collection[Home]) -> Awaitable[object]:
+        """Like `settle`, for a change in several homes."""
+        answers = [self.settle(home, is_change=True) for home in homes]
+        return answers[0] if len(answers) == 1 else asyncio.gather(*answers)
+
     @staticmethod
     def _answer(tenure: Tenure, answer: asyncio.Future[None]) -> None:
         del tenure.answers[answer]
@@ -216,16 +221,14 @@ class Driver:
         self._end_turn()
 
     def _end_turn(self) -> None:
-        node, context, confirmed = self.node, self.node.context, list[Batch]()
+        node, context = self.node, self.node.context
         try:
             batches = node.end_turn()
         except Exception as error:
             self._fail(error)
             batches = []
         context.has_state_writes = False
-        for batch in batches:
-            if self._submit(batch):
-                confirmed.append(batch)
+        confirmed = list(filter(self._submit, batches))
         if batches and self._in_flight >= BUSY_COMMITS:
             self._busy_until_s = self._loop.time() + BUSY_S
         for batch in confirmed:

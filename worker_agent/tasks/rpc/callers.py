@@ -12,6 +12,7 @@ import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Literal, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -162,24 +163,29 @@ class Callers:
     ) -> list[Caller | CoordinatorError]:
         """Return the caller of each item of a TaskService call, or why it is refused. Refusals are audited."""
 
-        async def identify(key: tuple[str, bytes, bool]) -> None:
-            try:
-                if distinct[key].HasField("grant"):
-                    raise Forbidden(f"a running task may not call {method}; it reaches tasks through its owner")
-                found[key] = await self.identify(peer, distinct[key], method, terms)
-            except CoordinatorError as error:
-                found[key] = error
-                if audits:
-                    audit_refusal(_name(peer), method, error)
-
+        identify = partial(self._identify_item, peer, method, terms, audits)
+        if len(credentials) == 1:
+            return [await identify(credentials[0])]
         keys = [(each.token, each.grant, each.is_webhook) for each in credentials]
-        distinct = dict(zip(keys, credentials, strict=True))
+        distinct = list(dict(zip(keys, credentials, strict=True)).items())
         found: dict[tuple[str, bytes, bool], Caller | CoordinatorError] = {}
-        if len(unverified := list(distinct)) == 1:
-            await identify(unverified.pop())
-        for start in range(0, len(unverified), VERIFIED_TOGETHER):  # Unknown tokens wait for the same fetch.
-            await asyncio.gather(*map(identify, unverified[start : start + VERIFIED_TOGETHER]))
+        for start in range(0, len(distinct), VERIFIED_TOGETHER):  # Unknown tokens wait for the same fetch.
+            names, sent = zip(*distinct[start : start + VERIFIED_TOGETHER], strict=True)
+            callers = await asyncio.gather(*map(identify, sent)) if len(sent) > 1 else [await identify(sent[0])]
+            found.update(zip(names, callers, strict=True))
         return [found[key] for key in keys]
+
+    async def _identify_item(
+        self, peer: Identity | None, method: str, terms: WorkerTerms | None, audits: bool, credential: TaskCredential
+    ) -> Caller | CoordinatorError:
+        try:
+            if credential.HasField("grant"):
+                raise Forbidden(f"a running task may not call {method}; it reaches tasks through its owner")
+            return await self.identify(peer, credential, method, terms)
+        except CoordinatorError as error:
+            if audits:
+                audit_refusal(_name(peer), method, error)
+            return error
 
     async def _attempt(self, peer: Identity | None, signed: bytes) -> Caller:
         holder = peer.id if peer else ""

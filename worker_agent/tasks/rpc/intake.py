@@ -83,10 +83,7 @@ class Intake:
         outcomes: dict[int, SubmitOutcome] = {}
         gateways: dict[int, str] = {}
         events: list[int] = []
-
-        def remaining() -> list[int]:
-            return [index for index in range(len(tasks)) if index not in outcomes]
-
+        pending = dict(enumerate(tasks))
         for index, (task, caller) in enumerate(zip(tasks, callers, strict=True)):
             if isinstance(caller, CoordinatorError):
                 outcomes[index] = SubmitOutcome(error=encode_error(caller))
@@ -104,31 +101,35 @@ class Intake:
             if task.credential.is_webhook and task.remember_s > 0 and not task.is_check:
                 events.append(index)
             task.ClearField("credential")
-        outcomes |= await _delivery_outcomes({index: self._deliveries.find_task(tasks[index]) for index in events})
-        events = [index for index in events if index not in outcomes]
+        if events:
+            outcomes |= await _delivery_outcomes({index: self._deliveries.find_task(tasks[index]) for index in events})
         # This precedes the charge, because a deferred submission arrives again.
-        indexes = remaining()
-        screened = await self.arguments.screen([tasks[each] for each in indexes], catalog, request.may_defer)
-        outcomes |= {index: outcome for index, outcome in zip(indexes, screened, strict=True) if outcome}
+        if outcomes:
+            pending = {index: task for index, task in pending.items() if index not in outcomes}
+        screened = await self.arguments.screen(list(pending.values()), catalog, request.may_defer)
+        for index, outcome in zip(list(pending), screened, strict=True):
+            if outcome:
+                outcomes[index] = outcome
+                del pending[index]
         refusals: dict[int, CoordinatorError | None] = {}
-        if indexes := [index for index in gateways if index not in outcomes]:
+        if gateways and (indexes := [index for index in gateways if index in pending]):
             charged = await asyncio.gather(*(self._charge(tasks[index], gateways[index]) for index in indexes))
             refusals = dict(zip(indexes, charged, strict=True))
-        if indexes := remaining():
+        if pending:
             try:
                 if loop.time() > refuse_at_s:
                     raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
                 self._owners.check_writable(owner)
             except Overloaded:
                 # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
-                if not self._driver.apply(_are_stored, owner, [tasks[each] for each in indexes]):
+                if not self._driver.apply(_are_stored, owner, pending.values()):
                     raise
-            pending = {each: (tasks[each], refusals.get(each)) for each in indexes}
-            homes = self._driver.apply(_accept, owner, pending, outcomes)
-            await asyncio.gather(*(self._driver.settle(home, is_change=True) for home in homes))
-        outcomes |= await _delivery_outcomes(
-            {each: self._deliveries.record(tasks[each], outcomes[each].id) for each in events if outcomes[each].id}
-        )
+            await self._driver.settle_all(self._driver.apply(_accept, owner, pending, refusals, outcomes))
+        if events:
+            accepted = [each for each in events if each in pending and outcomes[each].id]
+            outcomes |= await _delivery_outcomes(
+                {each: self._deliveries.record(tasks[each], outcomes[each].id) for each in accepted}
+            )
         return [outcomes[index] for index in range(len(tasks))]
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
@@ -151,7 +152,7 @@ class Intake:
         await self._router.catalog.get(lambda catalog: model.defines_all(catalog, submissions))
         owner = await self._owners.at(place)
         replies, homes = self._driver.apply(letters.apply_all, owner, sent)
-        await asyncio.gather(*(self._driver.settle(home, is_change=True) for home in homes))
+        await self._driver.settle_all(homes)
         return replies
 
     async def local_statuses(self, task_ids: Sequence[str]) -> list[TaskStatus]:
@@ -201,19 +202,22 @@ def _are_stored(owner: Owner, tasks: Iterable[TaskSubmission]) -> bool:
 
 def _accept(
     owner: Owner,
-    pending: Mapping[int, tuple[TaskSubmission, CoordinatorError | None]],
+    pending: Mapping[int, TaskSubmission],
+    refusals: Mapping[int, CoordinatorError | None],
     outcomes: dict[int, SubmitOutcome],
 ) -> set[Home]:
     """Store submissions, each unless its quota has refused it. Add their outcomes, and return their homes."""
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
-    homes, new_nonces, now_ms = set[Home](), set[str](), owner.clock.wall_ms()
-    for index, (task, refusal) in pending.items():
+    homes: set[Home] = set()
+    new_nonces: set[str] = set()
+    now_ms = owner.clock.wall_ms()
+    for index, task in pending.items():
         try:
             homes.add(home := owner.home(model.home_of(task)))
             home.cut()
             # A refusal says that there is no such task, which is untrue for a repetition of one that was accepted.
-            if refusal and not owner.row(home, task.id):
+            if (refusal := refusals.get(index)) and not owner.row(home, task.id):
                 raise refusal
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
             if is_new := owner.accept(task, is_in_order=is_in_order, now_ms=now_ms):
@@ -236,6 +240,5 @@ async def _delivery_outcomes(calls: Mapping[int, Awaitable[str | None]]) -> dict
             problem = f"the record of webhook events is unavailable ({type(error).__name__}); deliver the event again"
             outcomes[index] = SubmitOutcome(error=encode_error(OutcomeUnknown(problem)))
 
-    if calls:
-        await asyncio.gather(*map(run, calls))
+    await asyncio.gather(*map(run, calls))
     return outcomes

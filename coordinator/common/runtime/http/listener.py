@@ -97,6 +97,8 @@ class HttpListener:
         self._by_caller: dict[str, dict[HttpConnection, None]] = {}
         """Ordered sets, least recently used first. The caller "" has those that never authenticated."""
         self._loads: dict[str, _Load] = {}
+        self._requests_max = 0
+        """Of one caller. It is updated with each new connection."""
 
     async def start(self, address: str) -> str:
         """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again."""
@@ -173,6 +175,7 @@ class HttpListener:
     def _find_surplus(self) -> HttpConnection | None:
         """Return the connection that must make room for a new one, if any."""
         limit, anonymous = self._connections_max, self._by_caller.get("", {})
+        self._requests_max = limit // 2
         is_full, anonymous_max = len(self._connections) >= limit, min(ANONYMOUS_MAX, limit)
         # New connections keep a part of a full port, because each needs time to authenticate.
         if len(anonymous) >= (anonymous_max // 4 if is_full else anonymous_max):
@@ -225,9 +228,7 @@ class HttpListener:
         if connection is None or connection.is_authenticated:
             return
         load = self._loads.get(caller, _Load())
-        if load.requests >= self._connections_max // 2 or (
-            request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX
-        ):
+        if load.requests >= self._requests_max or (request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX):
             reason = f"{caller} has {load.requests} open requests with {load.body_bytes} bytes; wait for some to finish"
             self._on_refusal("connection", "HTTP", reason, connection.address)
             raise Overloaded(reason)

@@ -16,7 +16,7 @@ from tests.support.calls import read_counts
 from tests.support.waiting import WAIT_S, wait_until
 
 APP = "tests.support.apps.counted:app"
-CALLS_REACHED = {"counted_turn": 5_170, "counted_nothing": 2_400}
+CALLS_REACHED = {"counted_turn": 4_950, "counted_nothing": 2_260}
 """On Python 3.11. Later versions make fewer, because they inline comprehensions."""
 STARTUP = """
 import sys

@@ -52,7 +52,8 @@ class ArgumentChecker:
     ) -> list[SubmitOutcome | None]:
         """Return the outcome of each submission that is refused or deferred, and None for those that pass."""
         outcomes: list[SubmitOutcome | None] = []
-        spent_s, deferred_users = defaultdict[str, float](float), set[str]()
+        spent_s: defaultdict[str, float] = defaultdict(float)
+        deferred_users: set[str] = set()
         deadline_s = asyncio.get_running_loop().time() + BATCH_S_MAX
         for submission in submissions:
             user, is_checked = submission.user, False

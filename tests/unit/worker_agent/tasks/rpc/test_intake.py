@@ -14,7 +14,7 @@ from worker_agent.tasks.rpc.intake import Intake
 
 async def submit(fleet: Fleet, *tasks: TaskSubmission, left_s: float = 10) -> list[str]:
     """Return the error code of each submission, or "new" or "duplicate"."""
-    driver = Mock(apply=fleet.worker.apply, settle=AsyncMock())
+    driver = Mock(apply=fleet.worker.apply, settle_all=AsyncMock())
     owners = Mock(driver=driver, at=AsyncMock(return_value=fleet.worker.owner))
     router = Mock(catalog=Mock(get=AsyncMock(return_value=fleet.catalog)))
     callers = Mock(identify_each=AsyncMock(return_value=[Caller("certificate", "test")] * len(tasks)))
