@@ -22,7 +22,7 @@ import random
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -38,6 +38,7 @@ from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
 from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.workers import LocalWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
@@ -60,6 +61,7 @@ from worker_agent.blobs.store import BlobRows
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.link.client import Links
+from worker_agent.link.relay import Relays
 from worker_agent.process.confinement.plan import app_directory, plan_confinement
 from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
@@ -218,7 +220,10 @@ class WorkerAgent:
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
         self._links = Links(credentials, LINK_METHODS)
         stack.push_async_callback(self._links.close)
-        self._cluster.worker_connections.reroute = self._links.channel
+        connections = self._cluster.worker_connections
+        self._relays = Relays(self._links, self._shard_workers, connections.retire)
+        stack.push_async_callback(self._relays.close)
+        connections.reroute, connections.dial_address = self._links.channel, self._relays.grpc_address
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
@@ -304,7 +309,7 @@ class WorkerAgent:
             self._executor,
             credentials=credentials,
             clock=self._clock,
-            health=lambda: self._health()[1]["status"],
+            health=self._gateway_health,
             payload_bytes_max=self._config.tasks.payload_bytes_max,
         )
         address = await self._gateway.start(endpoint.bind)
@@ -414,6 +419,7 @@ class WorkerAgent:
             BlobService(blobs, callers.identify),
             UserService(core, blobs, self._owners, sdk, forget),
             self._guard,
+            self._relays,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
         observations = recorded.observations, self._owners.metrics.observations
@@ -525,6 +531,20 @@ class WorkerAgent:
     def _certificate_expires_ms(self) -> WallMs:
         return self._credentials.expires_ms if self._credentials else NEVER_MS
 
+    async def _shard_workers(self) -> set[str]:
+        """Return their gRPC addresses. Without the masters, the last map serves."""
+        shard_map = self._cluster.task_router.calls.map
+        with suppress(CoordinatorError):
+            await shard_map.poll(self._heartbeat_s)
+        return shard_map.cached.worker_addresses() if shard_map.cached else set()
+
+    def _gateway_health(self) -> str:
+        """Return the worker's health, unless it reaches no primary and can therefore answer no request."""
+        if self._links.broken and (table := self._cluster.task_router.calls.map.cached):
+            if {target.address for _, _, target in table.targets()} <= self._links.broken:
+                return "unhealthy"
+        return str(self._health()[1]["status"])
+
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()
         metrics.CopyFrom(self._metrics)
@@ -540,6 +560,8 @@ class WorkerAgent:
             metrics.confinement_gaps.append(gap)
         metrics.source_problems.extend(self._sources.problems)
         metrics.unreachable_peer_ports.update(self._links.unreachable_ports())
+        metrics.unreachable_peers.extend(sorted(self._links.broken))
+        metrics.relayed_peers.extend(sorted(self._relays.detours))
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms

@@ -45,6 +45,7 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
+from worker_agent.link.relay import RELAY_METHOD, Relays
 from worker_agent.link.server import LinkServer
 from worker_agent.replication.transport import OPEN_METHOD
 from worker_agent.tasks.rpc.service import TaskService
@@ -53,6 +54,7 @@ STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
 LINK_METHODS = (
     OPEN_METHOD,
+    RELAY_METHOD,
     "/coordinator.api.v1.TaskService/SubmitTasks",
     "/coordinator.api.v1.TaskService/FollowTasks",
     "/coordinator.api.v1.TaskService/SignalTask",
@@ -79,6 +81,7 @@ class WorkerServer:
         blobs: blob_pb2_grpc.BlobServiceServicer,
         users: user_pb2_grpc.UserServiceServicer,
         guard: Guard,
+        relays: Relays,
     ) -> None:
         self._address = address
         self._credentials = credentials
@@ -86,7 +89,7 @@ class WorkerServer:
         self._health = health.aio.HealthServicer()
         interceptors = (ErrorInterceptor(), guard.interceptor, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        self.links = LinkServer(credentials)
+        self.links = LinkServer(credentials, relays.Relay)
         self._services: list[grpc.GenericRpcHandler] = []
         self._authorization = guard.interceptor
         registrar = generic_handlers_only(self._server, self._services)

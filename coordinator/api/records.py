@@ -1585,6 +1585,10 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     unreachable_peer_ports: Mapping[str, str] = field(default_factory=dict)
     """By gRPC address, the workers that lately answered there but not on their peer port: that port, and the
     error."""
+    unreachable_peers: Sequence[str] = field(default_factory=list)
+    """The gRPC addresses of the shard workers that it cannot reach, even through another."""
+    relayed_peers: Sequence[str] = field(default_factory=list)
+    """Those of the ones that it reaches only through another."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -19,7 +19,7 @@ async def peer_port(
     add: Callable[[Any, Any], None], servicer: object, methods: Collection[str]
 ) -> AsyncIterator[tuple[str, LinkServer]]:
     """Serve some methods of a service without TLS. Yield the gRPC address by which workers know it, and the port."""
-    server, links, services = aio.server(), LinkServer(None), list[Any]()
+    server, links, services = aio.server(), LinkServer(None, AsyncMock()), list[Any]()
     add(servicer, generic_handlers_only(None, services))
     add_LinkServiceServicer_to_server(links, server)
     await links.add(methods, services, AuthorizationInterceptor(None, AsyncMock()))

@@ -10,10 +10,12 @@ import asyncio
 import os
 import time
 from collections.abc import Sized
+from functools import cache
 
 import psutil
 
 from coordinator.common.runtime.priority import lower_session_priority
+from worker_agent.telemetry.cgroups import read_limits, usable_cores
 
 START_S_MAX = 0.5
 """A process counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""
@@ -24,7 +26,7 @@ class StartLimit:
     """Call `wait` before each start and `add` after it, for one run at a time."""
 
     def __init__(self) -> None:
-        self._starts_max = os.cpu_count() or 1
+        self._starts_max = _cores()
         self._until_s: dict[int, float] = {}
         """By process id."""
 
@@ -47,9 +49,14 @@ async def lower_priority_if_crowded(process_id: int, runs: Sized) -> None:
     """Lower a run's priority once it has started and there are more `runs` than CPUs. Cancel this when it exits."""
     while True:
         await asyncio.sleep(START_S_MAX)
-        if len(runs) > (os.cpu_count() or 1):
+        if len(runs) > _cores():
             break
     await lower_session_priority(process_id)
+
+
+@cache
+def _cores() -> int:
+    return max(1, int(usable_cores(read_limits())))
 
 
 def _is_busy(process_id: int) -> bool:

@@ -7,6 +7,7 @@ A message on the wire is [kind, call number, bytes]. Only the worker that has di
 - Priority. A small message goes into the next frame. A large one is sent in pieces while the socket has room, so a
   lease or an ack waits for one piece at most. Messages of one call stay in order if they have the same *lane*.
 - Liveness. Each end sends something every period, and drops a link that has been silent for several.
+  The accepting end answers a ping at once, so that the dialling end finds out sooner (client.py).
 """
 
 from __future__ import annotations
@@ -200,6 +201,9 @@ class Link(FrameProtocol):
         """Serve a new call."""
         raise ValueError("the peer has opened a call")
 
+    def on_ping(self) -> None:
+        """Take note of a ping."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         if self.transport and (connection := transport.get_extra_info("socket")):
@@ -245,6 +249,8 @@ class Link(FrameProtocol):
                 kind, data, self._pieces = MESSAGE, bytes(self._pieces), bytearray()
             if kind == OPEN:
                 self.on_open(number, data)
+            elif kind == PING:
+                self.on_ping()
             elif (call := self.calls.get(number)) is None:
                 continue
             elif kind == MESSAGE:

@@ -17,31 +17,41 @@ from coordinator.common.model.errors import CoordinatorError, Forbidden, TimedOu
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.ticks import until_tick_s
 from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.common.tls.tls import reason_of
-from worker_agent.link.calls import OPEN, OVERHEAD_BYTES, Call, Link
+from worker_agent.link.calls import OPEN, OVERHEAD_BYTES, PING, Call, Link
 from worker_agent.link.server import LinkServer, Metadata
 
 CONNECT_S = 3.0
 IDLE_PINGS_MAX = 12
 """A link without calls is closed after so many periods. A handshake costs as much as a thousand messages."""
+ANSWER_CHECK_S, UNANSWERED_CHECKS_MAX = 0.5, 3
+"""A link is broken if what it has sent, and then a ping, go unanswered at so many checks. They are counted, so that a
+pause of this process does not blame the peer."""
 FAILURE_REPORTED_S = 120.0
 """Longer than the masters' pause between two tries to copy a shard to a worker."""
 
 
 class _ClientLink(Link):
-    """The dialling end. What is sent before it has connected waits."""
+    """The dialling end. What is sent before it has connected waits. `on_state` gets whether the peer answers."""
 
-    def __init__(self, name: str, generation: int) -> None:
+    def __init__(self, name: str, generation: int, on_state: Callable[[_ClientLink, bool], None]) -> None:
         super().__init__(name)
         self.generation = generation
         self.numbers = itertools.count(1)
         self.idle_pings = 0
+        self.on_state = on_state
         self._early: list[bytes] = []
+        self._is_answering = self._awaits_answer = self._is_checking = False
+        self._unanswered_checks = 0
         self.pause_writing()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self.is_closed:  # Its callers were told that nothing was sent.
+            transport.close()
+            return
         super().connection_made(transport)
         self.resume_writing()
         while self._early:
@@ -49,6 +59,32 @@ class _ClientLink(Link):
 
     def write(self, data: bytes) -> None:
         (super().write if self.transport else self._early.append)(data)
+        self._awaits_answer = True
+        if not self._is_checking:
+            self._check_later()
+
+    def on_frame(self, frame: bytes | bytearray) -> None:
+        self._awaits_answer, self._unanswered_checks = False, 0
+        if not self._is_answering:
+            self._is_answering = True
+            self.on_state(self, True)
+        super().on_frame(frame)
+
+    def _check_later(self) -> None:
+        self._is_checking = True
+        self.loop.call_later(until_tick_s(ANSWER_CHECK_S), self._check_answer)
+
+    def _check_answer(self) -> None:
+        self._is_checking = False
+        if self._awaits_answer and not self.is_closed:
+            self._unanswered_checks += 1
+            if self._unanswered_checks == 1:
+                self.send((PING, 0, b""), OVERHEAD_BYTES)
+            if self._unanswered_checks < UNANSWERED_CHECKS_MAX:
+                self._check_later()
+            else:
+                self._is_answering = False
+                self.on_state(self, False)
 
     def check(self) -> None:
         super().check()
@@ -79,11 +115,16 @@ class Links:
 
     def __init__(self, credentials: Credentials | None, methods: Collection[str]) -> None:
         self.methods = methods
+        self.broken: set[str] = set()
+        """The workers that did not accept the last connection, or have stopped answering on it."""
+        self.on_broken: Callable[[str], None] = lambda _: None
+        self.own_address = ""
+        self._detours: dict[str, str] = {}
         self._credentials = credentials
         self._links: dict[str, _ClientLink] = {}
         self._retired: list[_ClientLink] = []
         """Those with an earlier certificate. They stay open for the calls in progress."""
-        self._own: tuple[str, LinkServer] | None = None
+        self._own: LinkServer | None = None
         self._dials = BackgroundTasks()
         self._failures: dict[str, tuple[float, str]] = {}
         """By gRPC address, when and why the last dial failed, if it got as far as the peer port."""
@@ -95,13 +136,39 @@ class Links:
 
     def set_own(self, address: str, server: LinkServer) -> None:
         """Reach this worker's own address without a socket."""
-        self._own = address, server
+        self.own_address, self._own = address, server
 
     async def close(self) -> None:
         """End all links and their calls."""
         await self._dials.close()
         for link in (*self._links.values(), *self._retired):
             link.flush()
+            link.abort()
+
+    def reconnect(self, address: str, detour: str) -> None:
+        """End the links to a worker. Later ones go to the address `detour`, unless that is empty."""
+        self.broken.discard(address)
+        self._detours.pop(address, None)
+        self._detours.update({address: detour} if detour else {})
+        for link in (*self._links.values(), *self._retired):
+            if link.name == address and link.transport:
+                link.abort()
+            elif link.name == address:
+                link.fail(Unreachable(f"cannot connect to the worker at {address}"))
+
+    async def probe(self, address: str, detour: str = "") -> bool:
+        """Return whether a worker answers on a new link."""
+        has_ended, link = asyncio.Event(), _ClientLink(address, 0, lambda _, is_up: has_ended.set() if is_up else None)
+        Call(link, 0, bytes).on_end = has_ended.set  # It ends with the link.
+        link.send((PING, 0, b""), OVERHEAD_BYTES)
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                await self._open(link, detour or await self.find_peer_port(address))
+                await has_ended.wait()
+            return not link.is_closed
+        except (OSError, CoordinatorError):
+            return False
+        finally:
             link.abort()
 
     def channel(self, address: str, remote: aio.Channel) -> Any:
@@ -136,39 +203,56 @@ class Links:
         old = [*self._retired, *filter(None, [self._links.get(address)])]
         self._retired = [each for each in old if not each.is_closed]
         self._links = {name: each for name, each in self._links.items() if not each.is_closed}
-        link = self._links[address] = _ClientLink(address, generation)
-        if self._own and self._own[0] == address:
-            (other := self._own[1].accept_own()).connection_made(_Loopback(link))
+        link = self._links[address] = _ClientLink(address, generation, self._on_state)
+        if self._own and self.own_address == address:
+            (other := self._own.accept_own()).connection_made(_Loopback(link))
             link.connection_made(_Loopback(other))
         else:
             self._dials.spawn(self._dial(link))
         return link
 
-    async def _dial(self, link: _ClientLink) -> None:
-        credentials, target = self._credentials, f"worker at {link.name}"
-        address, options = "", dict[str, Any]()
-        if credentials:
+    def _on_state(self, link: _ClientLink, is_answering: bool) -> None:
+        if self._links.get(link.name) is not link or link.name == self.own_address:
+            return
+        if is_answering:
+            self.broken.discard(link.name)
+        else:
+            self.broken.add(link.name)
+            self.on_broken(link.name)
+
+    async def _open(self, link: _ClientLink, address: str) -> None:
+        options: dict[str, Any] = {}
+        if credentials := self._credentials:
             name = role_dns_name(credentials.identity.cluster, Role.WORKER)
             options = {"ssl": credentials.loaded.client_context, "server_hostname": name}
+        await link.loop.create_connection(lambda: link, *split_address(address), **options)
+
+    async def _dial(self, link: _ClientLink) -> None:
+        address, target, detour = "", f"worker at {link.name}", self._detours.get(link.name)
         try:
             async with asyncio.timeout(CONNECT_S):
-                address = await self._find(link.name)
-                target = f"the peer port {address} of the {target}"
-                await link.loop.create_connection(lambda: link, *split_address(address), **options)
+                if not detour:
+                    address = await self.find_peer_port(link.name)
+                    target = f"the peer port {address} of the {target}"
+                await self._open(link, detour or address)
             self._failures.pop(link.name, None)
         except (OSError, CoordinatorError) as error:
             reason = "timed out" if isinstance(error, TimeoutError) else reason_of(error)
             self._failures.pop(link.name, None)
             if address:
                 self._failures[link.name] = link.loop.time(), f"{address} ({reason})"
+            if link.is_closed:
+                return
             if link.transport:  # The time ran out just as it connected, and it may have sent something.
                 link.abort(error)
             elif isinstance(error, Forbidden | Unauthenticated):
                 link.fail(error)
             else:
                 link.fail(Unreachable(f"cannot connect to {target}: {reason}"))
+                self._on_state(link, False)
 
-    async def _find(self, address: str) -> str:
+    async def find_peer_port(self, address: str) -> str:
+        """Ask a worker directly for the address of its peer port. Raises CoordinatorError."""
         # A shared subchannel would still be backing off from an earlier failure.
         options = [*channel_options(), ("grpc.use_local_subchannel_pool", 1)]
         async with open_channel(address, options, self._credentials, Role.WORKER) as channel:

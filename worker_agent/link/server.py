@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, NamedTuple, cast
 
 import grpc
@@ -28,7 +28,7 @@ from coordinator.common.tls.certificates import WORKER_ROLES
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Peer, parse_peer
 from coordinator.common.tls.tls import reason_of
-from worker_agent.link.calls import Call, Link
+from worker_agent.link.calls import OVERHEAD_BYTES, PING, Call, Link
 
 BACKLOG = 1_024
 ACCEPTS_PER_S = 400
@@ -114,6 +114,9 @@ class ServerLink(Link):
         if self.held_bytes + unsent_bytes > HELD_BYTES_MAX:
             raise ValueError("the peer does not read")
 
+    def on_ping(self) -> None:
+        self.send((PING, 0, b""), OVERHEAD_BYTES)
+
     def on_open(self, number: int, data: bytes) -> None:
         if number in self.calls or self.is_closed or len(data) > OPENING_BYTES_MAX:
             raise ValueError(f"call {number} cannot be opened")
@@ -152,9 +155,10 @@ async def _serve(method: str, handler: Any, call: ServerCall) -> None:
 
 
 class LinkServer(link_pb2_grpc.LinkServiceServicer):
-    """Call `add`, and then `start` unless the worker is stateless."""
+    """Call `add`, and then `start` unless the worker is stateless. `relay` serves the method of that name."""
 
-    def __init__(self, credentials: Credentials | None) -> None:
+    def __init__(self, credentials: Credentials | None, relay: Callable[[Any, Any], Awaitable[None]]) -> None:
+        self._relay = relay
         self.address = ""
         """The advertised address of the peer port."""
         self.handlers: dict[str, Any] = {}
@@ -212,6 +216,9 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
         self, request: link_pb2.GetPeerAddressRequest, context: Any
     ) -> link_pb2.GetPeerAddressResponse:
         return link_pb2.GetPeerAddressResponse(address=self.address)
+
+    async def Relay(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
+        await self._relay(request_iterator, context)
 
     def accept_own(self) -> ServerLink:
         """Return the end of a link from this process."""

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
+
+import psutil
 
 
 class CgroupLimits(NamedTuple):
@@ -25,6 +28,13 @@ def read_limits(root: Path = Path("/")) -> CgroupLimits:
     for directory in _directories(root, "memory"):
         memory += _numbers(directory, "memory.max", "memory.limit_in_bytes")
     return CgroupLimits(min(cores), min(memory))
+
+
+def usable_cores(limits: CgroupLimits) -> float:
+    """Return the CPUs that this process may use, given its affinity and its limits."""
+    process = psutil.Process()
+    cores = len(process.cpu_affinity() or ()) if hasattr(process, "cpu_affinity") else os.cpu_count()
+    return min(limits.cpu_cores, cores or 1)
 
 
 def read_text(path: Path) -> str:

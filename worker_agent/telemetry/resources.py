@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from worker_agent.telemetry.cgroups import read_limits, read_text
+from worker_agent.telemetry.cgroups import read_limits, read_text, usable_cores
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100
@@ -56,9 +56,8 @@ class ResourceSampler:
         return (counter - previous) / self._elapsed_s
 
     def _instance(self) -> Readings:
-        limits, memory, host_cores = read_limits(self._root), psutil.virtual_memory(), os.cpu_count() or 1
-        has_affinity = hasattr(self._process, "cpu_affinity")
-        cores = min(limits.cpu_cores, len(self._process.cpu_affinity() or ()) if has_affinity else host_cores)
+        limits, memory = read_limits(self._root), psutil.virtual_memory()
+        cores = usable_cores(limits)
         cores_used, memory_bytes = self._process_tree()
         yield "cpu_cores", cores
         yield "cpu_cores_used", cores_used
@@ -66,7 +65,7 @@ class ResourceSampler:
         yield "memory_bytes", memory_bytes
         yield "memory_percent", _percent(memory_bytes, min(limits.memory_bytes, memory.total))
         yield "host_memory_percent", memory.percent
-        yield "load_avg", psutil.getloadavg()[0] * cores / host_cores
+        yield "load_avg", psutil.getloadavg()[0] * cores / (os.cpu_count() or 1)
 
     def _process_tree(self) -> tuple[float | None, int]:
         """Return the cores and bytes that this process and its descendants use."""

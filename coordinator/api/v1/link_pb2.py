@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/link.proto\x12\x12\x63oordinator.api.v1\"\x17\n\x15GetPeerAddressRequest\")\n\x16GetPeerAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t2v\n\x0bLinkService\x12g\n\x0eGetPeerAddress\x12).coordinator.api.v1.GetPeerAddressRequest\x1a*.coordinator.api.v1.GetPeerAddressResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/link.proto\x12\x12\x63oordinator.api.v1\"\x17\n\x15GetPeerAddressRequest\")\n\x16GetPeerAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"H\n\x0cRelayRequest\x12\x14\n\x0cgrpc_address\x18\x01 \x01(\t\x12\x14\n\x0cis_peer_port\x18\x02 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\x1d\n\rRelayResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xc8\x01\n\x0bLinkService\x12g\n\x0eGetPeerAddress\x12).coordinator.api.v1.GetPeerAddressRequest\x1a*.coordinator.api.v1.GetPeerAddressResponse\x12P\n\x05Relay\x12 .coordinator.api.v1.RelayRequest\x1a!.coordinator.api.v1.RelayResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,6 +35,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETPEERADDRESSREQUEST']._serialized_end=76
   _globals['_GETPEERADDRESSRESPONSE']._serialized_start=78
   _globals['_GETPEERADDRESSRESPONSE']._serialized_end=119
-  _globals['_LINKSERVICE']._serialized_start=121
-  _globals['_LINKSERVICE']._serialized_end=239
+  _globals['_RELAYREQUEST']._serialized_start=121
+  _globals['_RELAYREQUEST']._serialized_end=193
+  _globals['_RELAYRESPONSE']._serialized_start=195
+  _globals['_RELAYRESPONSE']._serialized_end=224
+  _globals['_LINKSERVICE']._serialized_start=227
+  _globals['_LINKSERVICE']._serialized_end=427
 # @@protoc_insertion_point(module_scope)

@@ -54,3 +54,55 @@ class GetPeerAddressResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetPeerAddressResponse: _TypeAlias = GetPeerAddressResponse  # noqa: Y015
+
+@_typing.final
+class RelayRequest(_message.Message):
+    """The first names the target. The others have data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GRPC_ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_PEER_PORT_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    grpc_address: _builtins.str
+    """The gRPC address of a shard worker."""
+    is_peer_port: _builtins.bool
+    """Connects to that worker's peer port instead."""
+    data: _builtins.bytes
+    """Bytes for the target."""
+    def __init__(
+        self,
+        *,
+        grpc_address: _builtins.str = ...,
+        is_peer_port: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "grpc_address", b"grpc_address", "is_peer_port", b"is_peer_port"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RelayRequest: _TypeAlias = RelayRequest  # noqa: Y015
+
+@_typing.final
+class RelayResponse(_message.Message):
+    """Part of the target's answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """Bytes from the target."""
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RelayResponse: _TypeAlias = RelayResponse  # noqa: Y015

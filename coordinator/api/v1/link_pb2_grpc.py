@@ -40,6 +40,11 @@ class LinkServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressResponse.FromString,
                 _registered_method=True)
+        self.Relay = channel.stream_stream(
+                '/coordinator.api.v1.LinkService/Relay',
+                request_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayResponse.FromString,
+                _registered_method=True)
 
 
 class LinkServiceServicer:
@@ -53,6 +58,13 @@ class LinkServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Relay(self, request_iterator, context):
+        """Carries one TCP connection to another shard worker, for a caller that cannot reach it directly.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LinkServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -60,6 +72,11 @@ def add_LinkServiceServicer_to_server(servicer, server):
                     servicer.GetPeerAddress,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressResponse.SerializeToString,
+            ),
+            'Relay': grpc.stream_stream_rpc_method_handler(
+                    servicer.Relay,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_link__pb2.RelayResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -90,6 +107,33 @@ class LinkService:
             '/coordinator.api.v1.LinkService/GetPeerAddress',
             coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_link__pb2.GetPeerAddressResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Relay(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/coordinator.api.v1.LinkService/Relay',
+            coordinator_dot_api_dot_v1_dot_link__pb2.RelayRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_link__pb2.RelayResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,6 +35,8 @@ class LinkServiceStub:
     def __new__(cls, channel: _aio.Channel) -> LinkServiceAsyncStub: ...
     GetPeerAddress: _grpc.UnaryUnaryMultiCallable[_link_pb2.GetPeerAddressRequest, _link_pb2.GetPeerAddressResponse]
     """Returns the address of the worker's peer port."""
+    Relay: _grpc.StreamStreamMultiCallable[_link_pb2.RelayRequest, _link_pb2.RelayResponse]
+    """Carries one TCP connection to another shard worker, for a caller that cannot reach it directly."""
 
 @_typing.type_check_only
 class LinkServiceAsyncStub(LinkServiceStub):
@@ -43,6 +45,8 @@ class LinkServiceAsyncStub(LinkServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetPeerAddress: _aio.UnaryUnaryMultiCallable[_link_pb2.GetPeerAddressRequest, _link_pb2.GetPeerAddressResponse]  # type: ignore[assignment]
     """Returns the address of the worker's peer port."""
+    Relay: _aio.StreamStreamMultiCallable[_link_pb2.RelayRequest, _link_pb2.RelayResponse]  # type: ignore[assignment]
+    """Carries one TCP connection to another shard worker, for a caller that cannot reach it directly."""
 
 class LinkServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every shard worker to the other workers."""
@@ -54,5 +58,13 @@ class LinkServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_link_pb2.GetPeerAddressResponse, _abc.Awaitable[_link_pb2.GetPeerAddressResponse]]:
         """Returns the address of the worker's peer port."""
+
+    @_abc_1.abstractmethod
+    def Relay(
+        self,
+        request_iterator: _MaybeAsyncIterator[_link_pb2.RelayRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_link_pb2.RelayResponse], _abc.AsyncIterator[_link_pb2.RelayResponse]]:
+        """Carries one TCP connection to another shard worker, for a caller that cannot reach it directly."""
 
 def add_LinkServiceServicer_to_server(servicer: LinkServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

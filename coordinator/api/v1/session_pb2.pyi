@@ -518,6 +518,8 @@ class NodeMetrics(_message.Message):
     CLOCK_SKEW_MS_FIELD_NUMBER: _builtins.int
     SOURCE_PROBLEMS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_PEER_PORTS_FIELD_NUMBER: _builtins.int
+    UNREACHABLE_PEERS_FIELD_NUMBER: _builtins.int
+    RELAYED_PEERS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -574,6 +576,14 @@ class NodeMetrics(_message.Message):
     def unreachable_peer_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """By gRPC address, the workers that lately answered there but not on their peer port: that port, and the error."""
 
+    @_builtins.property
+    def unreachable_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The gRPC addresses of the shard workers that it cannot reach, even through another."""
+
+    @_builtins.property
+    def relayed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of the ones that it reaches only through another."""
+
     def __init__(
         self,
         *,
@@ -600,10 +610,12 @@ class NodeMetrics(_message.Message):
         clock_skew_ms: _builtins.int = ...,
         source_problems: _abc.Iterable[_builtins.str] | None = ...,
         unreachable_peer_ports: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        unreachable_peers: _abc.Iterable[_builtins.str] | None = ...,
+        relayed_peers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -674,7 +686,9 @@ class LeaseGrant(_message.Message):
 
     @_builtins.property
     def suspects(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a worker that holds shards: the instances that the leader suspects, or has found to be down."""
+        """For a worker that holds shards: the instances that the leader suspects, or has found to be down, and those
+        that cannot reach this worker.
+        """
 
     def __init__(
         self,

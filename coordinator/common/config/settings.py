@@ -243,7 +243,7 @@ class MoveSettings:
     """Roll back a move whose copy takes longer."""
     copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
     """Roll back a move whose target accepts no data for this long, not counting throttling. Other targets are then
-    preferred for a minute."""
+    preferred for 1 s, and for up to 8 s if it happens again."""
     handoff_deadline_s: Annotated[float, Range(0.05, 3600), Compare("at most", "copy_deadline_s")] = 5.0
     """Roll back a move whose old primary takes longer to hand off."""
     quarantine_workers: Annotated[int, Range(0, 7)] = 3

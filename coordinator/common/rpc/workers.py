@@ -113,6 +113,8 @@ class WorkerLinks:
         """Set by a worker, before its first call to itself."""
         self.reroute: Callable[[str, aio.Channel], aio.Channel] = lambda _, channel: channel
         """Returns the channel for the task calls to an address. A worker sends most of them over its own links."""
+        self.dial_address: Callable[[str], str] = lambda address: address
+        """Returns where a worker's address is reached. Call `retire` when that changes."""
         self._links: dict[str, WorkerLink] = {}
         self._generation = 0
         self._retired: list[WorkerLink] = []
@@ -127,6 +129,11 @@ class WorkerLinks:
         links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
         await asyncio.gather(*(link.close() for link in links), *self._closing)
+
+    def retire(self, address: str) -> None:
+        """Make later calls to a worker use a new connection."""
+        if link := self._links.pop(address, None):
+            self._retired.append(link)
 
     def is_open(self, address: str) -> bool:
         """Return whether the connection to a worker is ready."""
@@ -160,7 +167,7 @@ class WorkerLinks:
             self._links, self._generation = {}, generation
         link = self._links.get(address)
         if link is None:
-            channel = open_channel(address, channel_options(), self._credentials, self._role)
+            channel = open_channel(self.dial_address(address), channel_options(), self._credentials, self._role)
             stub = state_pb2_grpc.StateServiceStub(channel)
             local = self.local if self.local and self.local.address == address else None
             direct = self.reroute(address, channel)

@@ -20,6 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, Move, Shard, WallMs
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment, is_urgent
 from coordinator.core.control.bootstrap import BootstrapControl
+from coordinator.core.control.connectivity import Connectivity
 from coordinator.core.control.feature import LeaderContext, Subscription, control_parts
 from coordinator.core.control.interface import (
     Action,
@@ -105,7 +106,8 @@ class LeaderControl:
         )
         planning = planning or InlinePlanning(Planner(config.placement))
         is_damped = self._membership.damping.is_active
-        stalls = Stalls()
+        self._connectivity = Connectivity(self._membership.responsive)
+        stalls = Stalls(lambda now: self._connectivity.avoided(now, self._state))
         memory_pressure = MemoryPressureControl(
             state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
         )
@@ -129,6 +131,7 @@ class LeaderControl:
             config.raft.command_bytes_max,
             self._membership.responsive,
             config.placement.replica_wait_s,
+            self._connectivity.cuts,
         )
         self.copies = CopyControl(
             state, self._reports, tokens, self._membership.responsive, config.placement.replica_wait_s
@@ -181,7 +184,8 @@ class LeaderControl:
     def problems(self) -> tuple[str, ...]:
         """Return the controllers' warnings for `clusterctl status`."""
         found = (problem for subscription in self._subscriptions for problem in subscription.problems())
-        return (*self._membership.damping.problems(self._now), *found, *self._stats.problems(self._state))
+        network = (*self._membership.damping.problems(self._now), *self._connectivity.problems(self._now))
+        return (*network, *found, *self._stats.problems(self._state))
 
     def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
         """Return a shard's statistics, or None if its primary has not reported any."""
@@ -208,6 +212,8 @@ class LeaderControl:
         is_published = self._is_published(event)
         if is_published and isinstance(event, HeartbeatReceived):
             self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
+            if self._connectivity.take(now, self._state, event.node_id, event.heartbeat.metrics):
+                self._wakes[self._balance] = now
         elif is_published:
             self._reports.take(event)
             self._stats.take(now, event)

@@ -164,7 +164,7 @@ def _returned_workers(projection: Projection, shard: Shard) -> list[str]:
 
 
 def _unavailable_reason(projection: Projection, node: Node) -> str:
-    return "stalled during its last copy" if node.id in projection.stalled else f"is {describe(node)}"
+    return "stalled during its last copy or is cut off" if node.id in projection.stalled else f"is {describe(node)}"
 
 
 def describe(node: Node) -> str:

@@ -19,9 +19,14 @@ class SharedUsage:
         self._totals = Counter[str]()
         self._nodes: object = None
         self._suspects: list[str] = []
+        self._unreachable: dict[str, list[str]] = {}
+        """By worker, the addresses that it cannot reach."""
 
     def on_heartbeat(self, node_id: str, heartbeat: Heartbeat) -> None:
         """Take a worker's report."""
+        self._unreachable.pop(node_id, None)
+        if heartbeat.metrics.unreachable_peers:
+            self._unreachable[node_id] = list(heartbeat.metrics.unreachable_peers)
         if heartbeat.HasField("dispatcher") and len(heartbeat.dispatcher.usage) <= NAMES_MAX:
             self._replace(node_id, dict(heartbeat.dispatcher.usage))
 
@@ -38,6 +43,7 @@ class SharedUsage:
             self._suspects = [
                 each.id for each in state.nodes.values() if each.is_suspect or each.state is NodeState.DOWN
             ]
+            self._unreachable = {name: each for name, each in self._unreachable.items() if name in state.nodes}
             for name in [
                 each for each in self._by_worker if each not in state.nodes or not state.nodes[each].is_serving
             ]:
@@ -45,5 +51,6 @@ class SharedUsage:
                 self._by_worker.pop(name, None)
         if (node := state.nodes.get(node_id)) and not node.is_stateless:
             grant.suspects.extend(self._suspects)
+            grant.suspects.extend(name for name, each in self._unreachable.items() if node.grpc_address in each)
             if self._totals:
                 grant.others_usage.update(self._totals - Counter(self._by_worker.get(node_id, {})))

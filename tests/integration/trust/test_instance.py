@@ -28,7 +28,7 @@ from coordinator.api.v1 import (
     types_pb2,
 )
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
-from coordinator.api.v1.link_pb2 import GetPeerAddressRequest
+from coordinator.api.v1.link_pb2 import GetPeerAddressRequest, RelayRequest
 from coordinator.api.v1.link_pb2_grpc import LinkServiceStub
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
 from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
@@ -39,7 +39,7 @@ from coordinator.client import ClusterClient, TaskRequest
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
-from coordinator.common.model.errors import Forbidden, Refused, UnknownTask
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused, UnknownTask
 from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files, role_dns_name
@@ -56,6 +56,7 @@ from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 from worker_agent.link.client import Links
+from worker_agent.link.relay import RELAY_METHOD
 from worker_agent.server import LINK_METHODS
 
 pytestmark = pytest.mark.full
@@ -251,6 +252,10 @@ async def test_the_peer_port_checks_the_role_for_each_call(cluster: LocalCluster
         with pytest.raises(Forbidden, match="its role is instance"):
             await links.call(address, f"/coordinator.api.v1.{method}", bytes, InstanceFrame())
     await links.call(address, "/coordinator.api.v1.TaskService/SubmitTasks", bytes, SubmitTasksRequest(is_routed=True))
+    with pytest.raises(InvalidRequest, match="not a shard worker's gRPC address"):
+        await links.call(
+            address, RELAY_METHOD, bytes, RelayRequest(grpc_address=cluster.config.masters[0].peer_address)
+        )
     await links.close()
     with connect(address_of(cluster, "w1"), instance.credentials) as channel:
         host, port = split_address(LinkServiceStub(channel).GetPeerAddress(GetPeerAddressRequest()).address)

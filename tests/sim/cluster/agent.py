@@ -150,7 +150,9 @@ class Agent:
             await asyncio.sleep(STATS_INTERVAL_S)
 
     def _metrics(self) -> session_pb2.NodeMetrics:
+        name, world = self._worker.id, self._worker.world
         return session_pb2.NodeMetrics(
+            unreachable_peers=[each for each in world.names if {(name, each), (each, name)} & world.net.holes],
             unwritable_shards=sum(bool(shard.problem) for shard in self.shards.shards),
             write_ms=self._worker.world.cluster.write_ms(self._worker.id),
         )

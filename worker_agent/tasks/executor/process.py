@@ -1,7 +1,8 @@
 """One handler process, as the executor sees it.
 
 A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and
-exits when its current ones end. It is killed only if it exceeds the memory limit or cannot even receive a cancellation.
+exits when its current ones end. It is killed only if it exceeds the memory limit, has been stopped by a signal, or
+cannot even receive a cancellation.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import itertools
 import json
 import logging
+import os
 import secrets
 import sys
 import time
@@ -71,6 +73,8 @@ IMPORT_TIMEOUT_S = 120.0
 CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
 BLOCKED_S_MAX = 10.0
+"""Time spent waiting for a CPU or the disk does not count. On a busy machine, a new process would be no faster."""
+STOPPED_S_MAX = 2.0
 MONITOR_INTERVAL_S = 0.5
 METRICS_INTERVAL_S = 1.0
 EXIT_GRACE_S = 1.0
@@ -171,7 +175,6 @@ class HandlerProcess:
         self.has_worked = False
         """Whether it has been given any attempt or webhook."""
         self.activity = Activity()
-        self.serves_webhooks = False
         self.temporary = ""
         """Its TMPDIR, which holds its copies of workspaces, and is removed with it."""
         self.exit_reason = ""
@@ -440,7 +443,7 @@ class HandlerProcess:
         assert self._child is not None
         bytes_max, initial_bytes = self._settings.handler_memory_bytes_max, 0
         ping: asyncio.Future[None] | None = None
-        blocked_s = 0.0
+        blocked_s = cpu_s = 0.0
         with contextlib.suppress(psutil.Error):
             process = psutil.Process(self._child.process_id)
             while not self._ending.is_set():
@@ -451,9 +454,15 @@ class HandlerProcess:
                 elif used_bytes - initial_bytes > RETIRE_MEMORY_SHARE * (bytes_max - initial_bytes):
                     self.retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
                 elif ping is None or ping.done():
-                    ping, blocked_s = self.call(Ping()) if self.attempts or self.serves_webhooks else None, 0.0
-                elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
-                    self.retire(f"its event loop has been blocked for {blocked_s:g} s")
+                    ping, blocked_s, cpu_s = self.call(Ping()), 0.0, sum(process.cpu_times()[:2])
+                else:
+                    status, old_cpu_s, cpu_s = process.status(), cpu_s, sum(process.cpu_times()[:2])
+                    is_busy = status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP) and os.name == "posix"
+                    blocked_s += min(cpu_s - old_cpu_s, MONITOR_INTERVAL_S) if is_busy else MONITOR_INTERVAL_S
+                    if status == psutil.STATUS_STOPPED and blocked_s >= STOPPED_S_MAX:
+                        self.kill(f"it has been stopped by a signal for {blocked_s:g} s")
+                    elif blocked_s >= BLOCKED_S_MAX:
+                        self.retire(f"its event loop has been blocked for {blocked_s:.0f} s")
                 if self.attempts or blocked_s:
                     self.activity.note()
                 await self.activity.next_tick(MONITOR_INTERVAL_S)

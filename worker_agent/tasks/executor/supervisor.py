@@ -297,7 +297,6 @@ class Supervisor:
                 await asyncio.sleep(backoff.next_s())
                 continue
             self._problems.pop(group, None)
-            process.serves_webhooks = group == WEBHOOKS
             self._groups[group].append(process)
             self._notify()
             await process.retired.wait()

@@ -3,6 +3,7 @@
     shard                           condition                                               command
     uninitialized, or has parents   every in-sync replica has created its store             InitializeShards
     any                             the primary reports an in-sync replica as lagging       DropReplica
+    any                             the same, but the primary is the one that is cut off    DropReplica of the primary
     any                             an in-sync replica reports LOST                         DropReplica
     primary is not serving          another in-sync replica is responsive and has a store   DropReplica
 
@@ -22,10 +23,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Shard, WallMs
+from coordinator.core.control.connectivity import Cut, best_group
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.reports import LOST, Reports
@@ -57,7 +59,9 @@ class ReplicaControl:
         command_bytes_max: int,
         responsive: Callable[[Monotonic], frozenset[str]],
         replica_wait_s: float,
+        cuts: Callable[[Monotonic], Collection[Cut]] = lambda _: (),
     ) -> None:
+        self._cuts = cuts
         self._state = state
         self._reports = reports
         self._responsive = responsive
@@ -213,6 +217,8 @@ class ReplicaControl:
             self._failing.discard(shard_id)
             return
         node_id, reason = failing
+        if group := self._better_group(now, shard, node_id, responsive):
+            node_id, reason, responsive = shard.primary, f"cut off from {', '.join(sorted(group))}", frozenset(group)
         others = {name for name in shard.in_sync if name != node_id and self._state.nodes[name].is_serving}
         candidates = {name for name in others & responsive if self._has_store(name, shard)}
         if node_id == shard.primary and self._needs_failover(shard):
@@ -240,6 +246,20 @@ class ReplicaControl:
         )
         command = command_pb2.Command(drop_replica=drop)
         yield from self._proposals.propose(now, self._state.index, str(shard.id), command)
+
+    def _better_group(self, now: Monotonic, shard: Shard, accused: str, responsive: frozenset[str]) -> set[str]:
+        """Return the replicas that should go on without a primary that accuses one of them, if there are any."""
+        cuts = self._cuts(now)
+        if frozenset((shard.primary, accused)) not in cuts or shard.quarantine:
+            return set()
+        fit = [
+            name
+            for name in responsive.intersection(shard.in_sync)
+            if self._state.nodes[name].is_serving and self._has_store(name, shard)
+            if name == shard.primary or not self._reports.is_unconfirmed(name, shard.id)
+        ]
+        group = best_group(fit, shard.primary, cuts)
+        return set() if shard.primary in group else group
 
     def _hold(self, now: Monotonic, shard: Shard, staying: set[str]) -> bool:
         """Return True and schedule a recheck if the shard must wait because the remaining copy may be stale."""

@@ -1,10 +1,10 @@
 """Temporarily exclude workers and shards after failed copies. This is soft state shared by the leader's controllers.
 
 A worker with a hung disk still sends heartbeats, so the ring would keep choosing it. After a copy to it stalls, it
-receives none for `AVOID_S`: the shard goes to another worker or waits. A worker restart or a leader change clears the
-exclusion.
+receives none for a second, and for twice as long after each further stall: the shard goes to another worker or waits.
+A worker restart or a leader change clears the exclusion. One that is cut off receives none until its links return.
 
-A worker that reported an unwritable disk is a last resort for repairs for the same period. It may have stopped
+A worker that reported an unwritable disk is a last resort for repairs for `AVOID_S`. It may have stopped
 reporting the problem only because it no longer holds any shards.
 
 If the primary cannot read the data, because its last copy is corrupt or lost, no other target would do better. The
@@ -13,22 +13,32 @@ shard is then excluded instead of the target.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from coordinator.common.model import Monotonic
 
 AVOID_S = 60.0
+BACKOFF_S_MIN, BACKOFF_S_MAX = 1.0, 8.0
 
 
 class Stalls:
     """Exclusions and their expiry times."""
 
-    def __init__(self) -> None:
+    def __init__(self, cut_off: Callable[[Monotonic], frozenset[str]] = lambda _: frozenset()) -> None:
+        self._cut_off = cut_off
+        self._backoffs: dict[str, tuple[Monotonic, float]] = {}
+        """When each worker's last exclusion ended or ends, and its length."""
         self._until: dict[str, Monotonic] = {}
         self._unwritable_until: dict[str, Monotonic] = {}
         self._shards_until: dict[int, Monotonic] = {}
 
     def note(self, now: Monotonic, node_id: str) -> None:
         """Record that a copy to the worker stalled."""
-        self._until[node_id] = Monotonic(now + AVOID_S)
+        ended_at, backoff_s = self._backoffs.get(node_id, (now, 0.0))
+        if now >= ended_at:  # Otherwise this is another copy in the same stall.
+            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX) if backoff_s and now < ended_at + AVOID_S else BACKOFF_S_MIN
+        self._until[node_id] = Monotonic(now + backoff_s)
+        self._backoffs[node_id] = self._until[node_id], backoff_s
 
     def note_unwritable(self, now: Monotonic, node_id: str) -> None:
         """Record that the worker's disk is unwritable."""
@@ -41,6 +51,7 @@ class Stalls:
     def forget(self, node_id: str) -> None:
         """Clear the exclusions of a worker that restarted or was removed."""
         self._until.pop(node_id, None)
+        self._backoffs.pop(node_id, None)
         self._unwritable_until.pop(node_id, None)
 
     def note_new_source(self, shard_id: int) -> None:
@@ -50,7 +61,7 @@ class Stalls:
     def avoided(self, now: Monotonic) -> frozenset[str]:
         """Return the workers that must not receive copies."""
         self._until = {node_id: until for node_id, until in self._until.items() if now < until}
-        return frozenset(self._until)
+        return self._cut_off(now).union(self._until)
 
     def unwritable(self, now: Monotonic) -> frozenset[str]:
         """Return the workers whose disks were recently unwritable."""

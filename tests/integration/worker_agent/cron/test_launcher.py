@@ -124,7 +124,7 @@ async def test_a_run_gets_a_lower_priority_when_runs_outnumber_cpus(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So does its session, if the kernel has autogroups."""
-    monkeypatch.setattr("os.cpu_count", lambda: 1)
+    monkeypatch.setattr("worker_agent.cron.start_limit._cores", lambda: 1)
     await desk.launcher.launch(order_of("sleep", "600", at=1_767_268_700_000))
     is_normal = "[ $(nice) -lt 10 ] || grep -qs 'nice 0' /proc/self/autogroup"
     await desk.launcher.launch(order := order_of("sh", "-c", f"while {is_normal}; do sleep 0.1; done"))

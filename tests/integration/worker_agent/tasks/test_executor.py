@@ -260,6 +260,16 @@ def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, t
     wait_gone(*processes)
 
 
+@pytest.mark.full
+def test_a_frozen_process_gives_up_its_task(client: ClusterClient, tmp_path: Path) -> None:
+    """The task does not wait for its timeout."""
+    handle = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
+    (process := psutil.Process(first_output(handle))).suspend()
+    wait_gone(process)
+    (tmp_path / "go").touch()
+    assert outcomes(handle) == ["crashed", "succeeded"]
+
+
 def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterClient) -> None:
     """Near the limit it stops gracefully; above the limit it is killed."""
     process = psutil.Process(client.tasks.submit("process_id").result(WAIT_S))

@@ -235,7 +235,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"DeleteDefinitions"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
-    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress"}
+    for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress", "Relay"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
@@ -256,6 +256,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "GetClusterKeys",
                 "RegisterApp",
                 "GetPeerAddress",
+                "Relay",
             ):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):

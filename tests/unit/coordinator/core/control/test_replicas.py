@@ -34,6 +34,7 @@ class Scene(ControlDriver):
         """Simulate a new leader that has received no reports."""
         self.reports = type(self.reports)()
         self.heard = frozenset(self.machine.state.nodes)
+        self.cuts: set[frozenset[str]] = set()
         self.replicas = ReplicaControl(
             self.machine.state,
             self.reports,
@@ -42,6 +43,7 @@ class Scene(ControlDriver):
             1 << 20,
             lambda now: self.heard,
             replica_wait_s=REPLICA_WAIT_S,
+            cuts=lambda now: self.cuts,
         )
         self.controller = self.replicas
 
@@ -165,6 +167,16 @@ def test_lagging_replica_is_dropped() -> None:
     assert scene.says("w1", ACCEPTED, lagging="w3") == ["drop_replica"]
     shard = scene.machine.shard(1)
     assert (shard.primary, shard.in_sync, shard.absent) == ("w1", ("w1", "w2"), ("w3",))
+
+
+def test_a_primary_that_is_cut_off_is_dropped_instead_of_its_replicas() -> None:
+    """It accuses them, but they reach each other."""
+    scene = Scene()
+    scene.cuts = {frozenset(("w1", "w2")), frozenset(("w1", "w3"))}
+    assert scene.says("w2", ACCEPTED) == scene.says("w3", ACCEPTED) == []
+    assert scene.says("w1", ACCEPTED, lagging="w3") == ["drop_replica"]
+    shard = scene.machine.shard(1)
+    assert (shard.primary, shard.in_sync, shard.absent) == ("w2", ("w2", "w3"), ("w1",))
 
 
 def test_primary_that_lost_its_data_is_replaced() -> None:
