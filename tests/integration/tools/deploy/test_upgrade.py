@@ -22,7 +22,7 @@ from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 
-BASELINE = "13e5c5c3"
+BASELINE = "be589cc2"
 """The earlier commit. Replace it with the tag of the last release once there is one."""
 PREVIOUS_CLUSTER_VERSION = 2
 
