@@ -27,7 +27,6 @@ import base64
 import binascii
 import json
 import logging
-import os
 import threading
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -40,7 +39,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model.errors import CorruptData
-from coordinator.common.runtime.files import PRIVATE_FILE_MODE, write_durably
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, sync_file, write_durably
 
 FILE_NAME = "launches.jsonl"
 TOKENS_KEPT = 2_000
@@ -171,7 +170,7 @@ class LaunchJournal:
                 self._file.write(b"".join(_line(change) for change in known))
                 self._file.flush()
                 if not all(isinstance(change, Ack) for change in known):
-                    os.fsync(self._file.fileno())
+                    sync_file(self._file.fileno())
             except OSError:
                 self._is_torn = True  # The write may be partial, so the next one rewrites the file.
                 raise

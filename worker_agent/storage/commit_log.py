@@ -16,7 +16,6 @@ stores behind their high-water marks (files.py), so exactly those stores are rep
 from __future__ import annotations
 
 import errno
-import os
 import shutil
 import struct
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,7 +24,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from coordinator.common.runtime.files import PRIVATE_FILE_MODE, read_if_exists, sync_directory
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, read_if_exists, sync_directory, sync_file
 from worker_agent.storage.interface import LogRecord, StoreFull
 
 COMMIT_LOG_NAME = "commit.log"
@@ -132,7 +131,7 @@ class CommitLog:
                 raise StoreFull(f"cannot extend {self._path}: {error}") from error
             self._size += missing + GROWTH_BYTES
         self._write_at(offset, frame)
-        getattr(os, "fdatasync", os.fsync)(self._file.fileno())
+        sync_file(self._file.fileno(), is_data_only=True)
 
     def _write_at(self, offset: int, content: bytes) -> None:
         if offset != self._offset:  # Avoid the system call, which would give up the GIL once more.

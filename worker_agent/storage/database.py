@@ -13,7 +13,8 @@ so they are reapplied from the durable log records.
 
 **Checkpoints.** SQLite syncs the WAL before writing to the database, the database before reusing the WAL, and the new
 WAL header before its first frame. All three hold at FULL and NORMAL and none at OFF, so a live store never uses OFF.
-`Writer` runs the checkpoints itself, because automatic ones hide their errors.
+`Writer` runs the checkpoints itself, because automatic ones hide their errors. On macOS, `fullfsync` makes all of
+these syncs flush the drive's cache.
 
 **Failures.** After a failed fsync the disk contents are unknown: the kernel drops the dirty pages and the next fsync
 reports success. The writer then rejects all transactions until the store is reopened (reopen.py). A full disk raises
@@ -259,7 +260,7 @@ def connect_writer(path: Path) -> sqlite3.Connection:
     )
     try:
         connection.executescript(
-            "PRAGMA wal_autocheckpoint=0; PRAGMA secure_delete=OFF;"
+            "PRAGMA wal_autocheckpoint=0; PRAGMA secure_delete=OFF; PRAGMA fullfsync=ON;"
             "PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA temp_store=MEMORY; PRAGMA cache_size=-8192"
         )
         if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":

@@ -32,7 +32,7 @@ from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
 from coordinator.common.model.errors import CorruptData, DefiniteError
-from coordinator.common.runtime.files import replace_file, sync_directory, write_durably
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, write_durably
 from coordinator.common.runtime.lock import lock_file
 
 ADVICE = "the replica will be rebuilt from another copy"
@@ -134,7 +134,7 @@ class MarkFile:
         self._file.seek(0)
         self._file.write(_with_checksum(_CONTENT.pack(_MAGIC, *mark)))
         if sync:
-            os.fsync(self._file.fileno())
+            sync_file(self._file.fileno())
 
     def write_mapped(self, mark: Mark) -> None:
         """Overwrite the mark through the mapping."""
@@ -172,7 +172,7 @@ def publish(new_path: Path, path: Path) -> None:
     """Durably rename a finished database into place. It must be closed and have no WAL. Raises OSError."""
     descriptor = os.open(new_path, os.O_RDWR | getattr(os, "O_BINARY", 0))
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
     # Remove the leftovers of an earlier store, or SQLite would replay its WAL into the new database.

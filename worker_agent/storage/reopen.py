@@ -8,12 +8,11 @@ checks the result against the high-water mark. If the copy fails, nothing change
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory, sync_file
 from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.database import translate_errors
 from worker_agent.storage.files import sidecar_path
@@ -32,7 +31,7 @@ def copy_wal(path: Path) -> None:
         log.seek(0)
         shutil.copyfileobj(log, copy)
         copy.flush()
-        os.fsync(copy.fileno())
+        sync_file(copy.fileno())
 
 
 def reopen_store(store: ShardStore, logged: Sequence[LogRecord] = ()) -> ShardStore:

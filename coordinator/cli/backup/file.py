@@ -32,7 +32,7 @@ from coordinator.cli.backup.encryption import Identity, Recipient
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.common.model.keys import SYSTEM_PREFIX
-from coordinator.common.runtime.files import replace_file, sync_directory, touch_private
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
 from coordinator.core.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.core.machine.backup import Backup, decode_backup
 
@@ -224,7 +224,7 @@ def write_backup(
             with encryption.encrypting(file, [*recipients, recipient]) if recipients else nullcontext(file) as stream:
                 write(stream)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         backup = _verify(temporary, [identity] if recipients else (), report)
         replace_file(temporary, path)
         sync_directory(path.parent)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import secrets
 import shutil
@@ -12,6 +13,8 @@ from pathlib import Path
 if sys.platform == "win32":
     from coordinator.common.runtime.windows import acl
     from coordinator.common.runtime.windows import files as windows_files
+else:
+    import fcntl
 
 SYNC_BYTES = 1 << 20
 """Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
@@ -51,6 +54,18 @@ def replace_file(source: Path, target: Path) -> None:
         source.replace(target)
 
 
+def sync_file(descriptor: int, *, is_data_only: bool = False) -> None:
+    """Make a file's content survive power loss. `is_data_only` may leave out its timestamps. Raises OSError."""
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # There, fsync leaves the data in the drive's cache.
+            return
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # Network file systems have only fsync.
+                raise
+    (getattr(os, "fdatasync", os.fsync) if is_data_only else os.fsync)(descriptor)
+
+
 def sync_directory(directory: Path) -> None:
     """Make file creations, renames and removals in `directory` durable."""
     if sys.platform == "win32":
@@ -58,7 +73,7 @@ def sync_directory(directory: Path) -> None:
         return
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -70,7 +85,7 @@ def write_and_sync(path: Path, content: bytes) -> None:
         for start in range(0, max(len(content), 1), SYNC_BYTES):
             file.write(content[start : start + SYNC_BYTES])
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
 
 
 def write_durably(path: Path, content: bytes) -> None:

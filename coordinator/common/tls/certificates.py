@@ -37,7 +37,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.options import check_id
-from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, touch_private
+from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_file, touch_private
 from coordinator.common.tls.terms import URI_PREFIX, decode_terms, encode_terms, validate_terms
 
 SCHEME = "coordinator"
@@ -549,5 +549,5 @@ def _write(path: Path, data: bytes, mode: int) -> None:
     with temporary.open("r+b") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     replace_file(temporary, path)

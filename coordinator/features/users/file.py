@@ -20,7 +20,6 @@ from __future__ import annotations
 import base64
 import gzip
 import json
-import os
 import secrets
 import zlib
 from collections.abc import Generator, Iterable
@@ -29,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.model.errors import CorruptData, InvalidRequest
-from coordinator.common.runtime.files import replace_file, sync_directory, touch_private
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
 
 Record = dict[str, Any]
 
@@ -71,7 +70,7 @@ class Writer:
         self.write([{"type": "end"}])
         self._lines.close()
         self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_file(self._file.fileno())
         self._file.close()
         replace_file(self._temporary, self._path)
         sync_directory(self._path.absolute().parent)

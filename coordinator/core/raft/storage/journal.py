@@ -36,13 +36,14 @@ import sys
 import time
 import zlib
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
 from pysyncobj.journal import Journal as JournalInterface
 
 from coordinator.common.model.errors import CorruptData
-from coordinator.common.runtime.files import sync_directory
+from coordinator.common.runtime.files import sync_directory, sync_file
 from coordinator.core.raft.stats import DurationHistogram
 from coordinator.core.raft.storage.files import ADVICE, has_snapshot
 from coordinator.core.raft.storage.segment import (
@@ -64,7 +65,7 @@ Entry = tuple[bytes, int, int]
 SEGMENT_BYTES_MAX = 8 << 20
 """Size at which a new segment starts: about 35,000 entries of 200 bytes, or two snapshot intervals."""
 
-_fdatasync: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
+_fdatasync: Callable[[int], None] = partial(sync_file, is_data_only=True)
 
 log = logging.getLogger(__name__)
 
