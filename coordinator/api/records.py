@@ -1711,7 +1711,7 @@ class ShardStats(Record, proto="session.ShardStats"):
     bytes: int = 0
     """Bytes of keys and values."""
     median_hash: int = 0
-    """Median key hash of its users; 0 if there are fewer than two."""
+    """The key hash that halves its users, or its bytes if it has more than 128 MiB; 0 with fewer than two users."""
     last_sequence: int = 0
     """Sequence number of the last record."""
     copied_rows: int = 0
@@ -1729,6 +1729,8 @@ class ShardStats(Record, proto="session.ShardStats"):
     """The one who is nearest."""
     fullest_user_percent: int = 0
     """How much of the limit that user has used."""
+    dominant_user: str = ""
+    """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -146,6 +146,7 @@ class StoreIntegrity:
             users=found.users,
             bytes=found.bytes,
             median_hash=found.median_hash,
+            dominant_user=found.dominant_user,
             corruption=self.corruption,
         )
         return stats, found.rows

@@ -159,10 +159,12 @@ class StoreStats:
     bytes: int
     """Total size of keys and values."""
     median_hash: int
-    """Key hash below which half of the users lie; 0 with fewer than two users."""
+    """Key hash below which half of the users lie, or above SPLIT_BYTES half of the bytes; 0 with fewer than two."""
     log_records: int
     requests: int
     """Number of request ids retained for deduplication."""
+    dominant_user: str = ""
+    """The user who has more than half of the bytes of a store above SPLIT_BYTES, if any."""
 
 
 class Store(Protocol):

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.common.model.shard import SPLIT_BYTES
 from worker_agent.storage.codec import (
     add_digests,
     from_stored,
@@ -113,6 +114,26 @@ _OLDEST_REQUESTS = (
 )
 _REMOVE_REQUEST = "DELETE FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 _TOMBSTONES = "SELECT hash, user, key FROM entries WHERE value IS NULL ORDER BY hash, user, key LIMIT ?"
+_MEDIAN_USER = "SELECT hash FROM users ORDER BY hash LIMIT 1 OFFSET ?"
+_USER_AT_BYTE = (
+    "SELECT hash, user, bytes, through - bytes FROM (SELECT *, sum(bytes) OVER (ORDER BY hash, user) AS through"
+    " FROM users) WHERE through > ? LIMIT 1"
+)
+
+
+def find_median(connection: sqlite3.Connection, path: Path, meta: Meta) -> tuple[int, str]:
+    """Return the `median_hash` and `dominant_user` of StoreStats, for a store that has users."""
+    is_large = meta.bytes > SPLIT_BYTES
+    query, middle = (_USER_AT_BYTE, meta.bytes // 2) if is_large else (_MEDIAN_USER, meta.users // 2)
+    if (found := connection.execute(query, (middle,)).fetchone()) is None:
+        raise corruption_error(path, "the users table does not add up to the stored totals")
+    median, dominant_user = from_stored(found[0]), ""
+    if is_large:
+        _, user, own_bytes, bytes_before = found
+        # Cutting right beside the user means that two splits leave a large one alone in its range for good.
+        median += bytes_before < meta.bytes - bytes_before - own_bytes
+        dominant_user = user.decode() if own_bytes > middle else ""
+    return median if meta.users >= 2 else 0, dominant_user
 
 
 def sum_users(

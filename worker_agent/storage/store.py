@@ -22,7 +22,6 @@ Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -31,7 +30,7 @@ from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.runtime.files import sync_directory
+from coordinator.common.runtime.files import sync_directory, sync_file
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.commit_log import Entry, read_entries, select_replay
@@ -54,7 +53,7 @@ from worker_agent.storage.files import Mark, MarkFile, corruption_error, publish
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
 from worker_agent.storage.log import add_records, delete_after, log_bounds, log_records, trim
 from worker_agent.storage.reader import StoreReader
-from worker_agent.storage.rows import Tables
+from worker_agent.storage.rows import Tables, find_median
 from worker_agent.storage.scan import scrub
 
 
@@ -166,7 +165,7 @@ class ShardStore:
         self._meta = read_meta(connection, self.path)
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
-        self._median: tuple[int, int] | None = None
+        self._median: tuple[int, str] | None = None
         applied = self._meta.applied
         self._first, self._last, self._log_bytes = log_bounds(connection, self.path, applied)
         self._last_epoch = self._meta.applied_epoch
@@ -198,7 +197,7 @@ class ShardStore:
             # The previous process may have died between a commit and its sync. That commit now counts as durable.
             with sidecar_path(self.path, "wal").open("ab") as wal:
                 if wal.tell():
-                    os.fsync(wal.fileno())
+                    sync_file(wal.fileno())
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         mark = self._mark_file.read()
@@ -245,18 +244,13 @@ class ShardStore:
 
     def stats(self) -> StoreStats:
         """Return size statistics. Only the median needs a query, and it is cached until the rows change."""
-        meta, median = self._meta, 0
-        if meta.users >= 2:
-            if self._median is None:
-                with translate_errors(self.path):
-                    query = "SELECT hash FROM users ORDER BY hash LIMIT 1 OFFSET ?"
-                    found = self._writer.connection.execute(query, (meta.users // 2,)).fetchone()
-                if found is None:
-                    raise corruption_error(self.path, f"the users table has fewer than the expected {meta.users} rows")
-                self._median = (meta.applied, from_stored(found[0]))
-            median = self._median[1]
-        log_records_held = self._last + 1 - self._first
-        return StoreStats(meta.users, meta.rows, meta.bytes, median, log_records_held, meta.requests)
+        meta = self._meta
+        if self._median is None:
+            with translate_errors(self.path):
+                self._median = find_median(self._writer.connection, self.path, meta) if meta.users else (0, "")
+        median, dominant_user = self._median
+        records = self._last + 1 - self._first
+        return StoreStats(meta.users, meta.rows, meta.bytes, median, records, meta.requests, dominant_user)
 
     def reader(self) -> StoreReader:
         """Return the shared reader, opening it on first use."""

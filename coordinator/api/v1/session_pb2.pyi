@@ -927,6 +927,7 @@ class ShardStats(_message.Message):
     USERS_NEAR_LIMIT_FIELD_NUMBER: _builtins.int
     FULLEST_USER_FIELD_NUMBER: _builtins.int
     FULLEST_USER_PERCENT_FIELD_NUMBER: _builtins.int
+    DOMINANT_USER_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -934,7 +935,7 @@ class ShardStats(_message.Message):
     bytes: _builtins.int
     """Bytes of keys and values."""
     median_hash: _builtins.int
-    """Median key hash of its users; 0 if there are fewer than two."""
+    """The key hash that halves its users, or its bytes if it has more than 128 MiB; 0 with fewer than two users."""
     last_sequence: _builtins.int
     """Sequence number of the last record."""
     copied_rows: _builtins.int
@@ -953,6 +954,8 @@ class ShardStats(_message.Message):
     """The one who is nearest."""
     fullest_user_percent: _builtins.int
     """How much of the limit that user has used."""
+    dominant_user: _builtins.str
+    """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
     def __init__(
         self,
         *,
@@ -968,10 +971,11 @@ class ShardStats(_message.Message):
         users_near_limit: _builtins.int = ...,
         fullest_user: _builtins.str = ...,
         fullest_user_percent: _builtins.int = ...,
+        dominant_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

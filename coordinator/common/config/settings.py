@@ -223,10 +223,10 @@ class PlacementSettings:
     move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
-    """Split a shard that has more users. Requests wait during a split or merge, so shards over 256 MiB are only changed
-    by `clusterctl shards split` and `merge`."""
+    """Split a shard that has more users, or more than 128 MiB. Requests wait during a split, so a shard that has
+    nevertheless passed 256 MiB is only split by `clusterctl shards split`."""
     merge_below_users: Annotated[int, Range(0, 500_000_000), Compare("at most", "users_max", 1 / 2)] = 400
-    """Merge two adjacent shards that together have fewer users; 0 disables merging."""
+    """Merge two adjacent shards that together have fewer users, and at most 64 MiB; 0 disables merging."""
     merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
     """How long two shards must stay that small before they merge."""
     splits_merges_max: Annotated[int, Range(1, 100)] = 1

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from coordinator.common.model.clock import NEVER_MS, WallMs
 
+SPLIT_BYTES = 128 << 20
+"""A larger shard is split, into halves of equal size instead of equal numbers of users."""
 FORKS_MAX = 16
 """Forks remembered per shard. A restart of all replicas adds one if the shard was written since the last restart."""
 

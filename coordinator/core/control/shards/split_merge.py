@@ -1,14 +1,14 @@
 """Split large shards and merge small adjacent ones, based on their primaries' statistics.
 
-A shard with more than `users_max` users is split at its median user. Two adjacent shards that together stay below
-`merge_below_users` for `merge_after_s` are merged. If their replicas differ, the upper shard is first moved to the
-lower shard's workers.
+A shard with more than `users_max` users or SPLIT_BYTES is split at its median. Two adjacent shards that together stay
+below `merge_below_users` and MERGE_BYTES_MAX for `merge_after_s` are merged. If their replicas differ, the upper shard
+is first moved to the lower shard's workers.
 
-- Hysteresis: `merge_below_users` is at most half of `users_max`, so the halves of a split do not qualify for a merge. A
-  pair must also stay small for a while.
+- Hysteresis: the limits for a merge are at most half of those for a split, so the halves of a split do not qualify for
+  a merge. A pair must also stay small for a while.
 - The shard count never falls below the configured initial count.
 - At most `splits_merges_max` run at once. Each makes its shards unavailable while their data is copied, so none above
-  SPLIT_MERGE_BYTES_MAX starts automatically. After a rollback, the shard backs off exponentially.
+  SPLIT_BYTES_MAX starts automatically. After a rollback, the shard backs off exponentially.
 - Nothing starts while rebalancing is paused, or for a shard that is quarantined, under-replicated or moving.
 """
 
@@ -20,6 +20,7 @@ from functools import cached_property
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
+from coordinator.common.model.shard import SPLIT_BYTES
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, StatsReported, Step, Tokens
 from coordinator.core.control.proposals import Proposals
@@ -27,10 +28,11 @@ from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import MoveChanged, RowChanged, ShardChanged, State
 
-SPLIT_MERGE_BYTES_MAX = 256 << 20
-"""Size limit for automatic splits and merges: about three seconds of unavailability at 100 MB/s. An operator can run
-larger ones at a quiet time with `clusterctl shards split` and `merge`.
+SPLIT_BYTES_MAX = 256 << 20
+"""Size limit for automatic splits: about three seconds of unavailability at 100 MB/s. An operator can run larger ones
+at a quiet time with `clusterctl shards split`.
 """
+MERGE_BYTES_MAX = SPLIT_BYTES // 2
 BACKOFF_S = 60.0
 """Initial backoff after a rollback. It doubles with each failure."""
 BACKOFF_S_MAX = 3600.0
@@ -60,7 +62,7 @@ class SplitMergeControl:
         self._proposals = Proposals("split_merge", tokens)
         self._large: set[int] = set()
         self._oversized: set[int] = set()
-        """Shards that were last reported with more than SPLIT_MERGE_BYTES_MAX."""
+        """Shards that were last reported with more than SPLIT_BYTES_MAX."""
         self._next_check_at = Monotonic(float("-inf"))
         self._small_since: dict[tuple[int, int], Monotonic] = {}
         """When each pair of adjacent shards became small enough to merge."""
@@ -79,23 +81,22 @@ class SplitMergeControl:
         return {shard.hi: shard.id for shard in self._state.shards.values()}
 
     def problems(self) -> tuple[str, ...]:
-        """Return a warning if shards exceed `users_max` but are too large to split automatically."""
-        large = sorted(
-            (-users, shard.id, self._bytes(shard) >> 20)
-            for shard_id in self._oversized
-            if (shard := self._state.shards.get(shard_id))
-            and self._bytes(shard) > SPLIT_MERGE_BYTES_MAX
-            and (users := self._users(shard) or 0) > self._settings.users_max
-        )
+        """Return a warning if shards are too large to split automatically."""
+        shards = (self._state.shards.get(shard_id) for shard_id in sorted(self._oversized))
+        large = [stats for shard in shards if shard and (stats := self._stats.of(shard))]
         if not large:
             return ()
-        users, shard_id, size_mib = large[0]
+        # A shard of one user needs no action, so it must not hide one that does.
+        stats = max(large, key=lambda each: (each.users > 1, each.bytes))
+        cause = f", most of it of user {stats.dominant_user!r}" if stats.dominant_user else ""
         more = f" ({len(large) - 1} more also too large)" if len(large) > 1 else ""
-        return (
-            f"shard {shard_id} has {-users:,} users, more than [placement] users_max, and {size_mib:,} MiB{more}: "
-            f"splitting makes it unavailable for seconds, so run `clusterctl shards split {shard_id}` at a quiet "
-            "time",
+        advice = (
+            f"splitting makes it unavailable for seconds, so run `clusterctl shards split {stats.shard_id}` at a quiet "
+            "time"
+            if stats.users > 1
+            else "one user cannot be split, and the shard is slow to move; trim the user's data, or set [blobs] url"
         )
+        return (f"shard {stats.shard_id} has {stats.bytes >> 20:,} MiB{cause}{more}: {advice}",)
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
         """Handle an event."""
@@ -151,12 +152,13 @@ class SplitMergeControl:
         shard = self._state.shards.get(shard_id)
         if shard is None:
             return
-        users = self._users(shard)
-        if users is not None and users > self._settings.users_max and self._bytes(shard) <= SPLIT_MERGE_BYTES_MAX:
+        users, size_bytes = self._users(shard) or 0, self._bytes(shard)
+        is_large = users > self._settings.users_max or (users > 1 and size_bytes > SPLIT_BYTES)
+        if is_large and size_bytes <= SPLIT_BYTES_MAX:
             self._large.add(shard_id)
         else:
             self._large.discard(shard_id)
-        if self._bytes(shard) > SPLIT_MERGE_BYTES_MAX:
+        if size_bytes > SPLIT_BYTES_MAX:
             self._oversized.add(shard_id)
         else:
             self._oversized.discard(shard_id)
@@ -168,7 +170,7 @@ class SplitMergeControl:
                 continue
             pair = [self._state.shards[member] for member in (lower_id, upper_id)]
             known = [users for member in pair if (users := self._users(member)) is not None]
-            is_small = sum(map(self._bytes, pair)) <= SPLIT_MERGE_BYTES_MAX
+            is_small = sum(map(self._bytes, pair)) <= MERGE_BYTES_MAX
             if len(known) == 2 and sum(known) < self._settings.merge_below_users and is_small:
                 self._small_since.setdefault((lower_id, upper_id), now)
             else:
@@ -226,8 +228,9 @@ class SplitMergeControl:
         )
 
     def _split(self, now: Monotonic) -> Iterator[Action]:
-        """Propose splits, largest shard first."""
-        for shard_id in sorted(self._large, key=lambda shard_id: (-self._size(shard_id), shard_id)):
+        """Propose splits, first of the shards that would soonest be too large for one."""
+        shards = self._state.shards
+        for shard_id in sorted(self._large, key=lambda shard_id: (-self._bytes(shards[shard_id]), shard_id)):
             if self._free_slots() <= 0:
                 return
             shard = self._state.shards[shard_id]
@@ -238,7 +241,9 @@ class SplitMergeControl:
                 shard_id=shard_id,
                 at=stats.median_hash,
                 expected_epoch=shard.epoch,
-                reason=f"{stats.users} users exceed the limit of {self._settings.users_max}",
+                reason=f"{stats.bytes >> 20} MiB exceed the limit of {SPLIT_BYTES >> 20}"
+                if stats.bytes > SPLIT_BYTES
+                else f"{stats.users} users exceed the limit of {self._settings.users_max}",
             )
             command = command_pb2.Command(split_shard=split)
             yield from self._proposals.propose(now, self._state.index, str(shard_id), command)

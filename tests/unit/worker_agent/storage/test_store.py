@@ -531,3 +531,16 @@ def test_store_is_readable_with_sqlite_tools(store: ShardStore) -> None:
     assert connection.execute("SELECT user, key, value FROM entries").fetchall() == [(b"ann", b"a", b"1")]
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     connection.close()
+
+
+@pytest.mark.parametrize("large", range(4))
+def test_a_large_store_is_cut_beside_its_dominant_user(
+    store: ShardStore, monkeypatch: pytest.MonkeyPatch, large: int
+) -> None:
+    """The cut leaves the most bytes on the other side, so neither half is empty."""
+    monkeypatch.setattr("worker_agent.storage.rows.SPLIT_BYTES", 1_000)
+    users = sorted((f"user-{number}" for number in range(4)), key=key_hash)
+    for user in users:
+        write(store, user, {"a": bytes(2_000 if user == users[large] else 10)})
+    assert store.stats().dominant_user == users[large]
+    assert store.stats().median_hash == key_hash(users[large]) + (large < 2)

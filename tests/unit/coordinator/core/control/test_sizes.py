@@ -12,7 +12,7 @@ from coordinator.common.model import Monotonic, MoveKind
 from coordinator.core.control.interface import Action, Event, Propose, StatsReported
 from coordinator.core.control.shards.memory_pressure import CHECK_S, COOLDOWN_S, SUSTAINED_S, MemoryPressureControl
 from coordinator.core.control.shards.reports import ACCEPTED
-from coordinator.core.control.shards.split_merge import BACKOFF_S, SPLIT_MERGE_BYTES_MAX, SplitMergeControl
+from coordinator.core.control.shards.split_merge import BACKOFF_S, MERGE_BYTES_MAX, SPLIT_BYTES_MAX, SplitMergeControl
 from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.placement.plan import Exclusions
 from coordinator.core.placement.planner import Planner
@@ -177,14 +177,26 @@ class TestSplits:
     def test_shard_with_much_data_is_not_split_automatically(self) -> None:
         """A shard with a lot of data is not split automatically; an operator may still split it."""
         scene = Scene()
-        scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 200
+        scene.bytes_per_user = SPLIT_BYTES_MAX // 200
         assert scene.users(s1=201, s2=99) == []
         assert isinstance(scene.controller, SplitMergeControl)
         [problem] = scene.controller.problems()
-        assert problem.startswith("shard 1 has 201 users, more than [placement] users_max, and 257 MiB")
+        assert problem.startswith("shard 1 has 257 MiB: ")
         assert "`clusterctl shards split 1`" in problem
         assert operations(scene.users(s1=199)) == ["split_shard"]
         assert scene.controller.problems() == ()
+
+    def test_shard_is_split_by_size_unless_it_has_one_user(self) -> None:
+        """Few users with long histories are split, and a single one is named."""
+        scene = Scene()
+        scene.bytes_per_user = 60 << 20
+        assert scene.users(s1=2) == []
+        alone = session_pb2.ShardStats(shard_id=2, users=1, bytes=300 << 20, dominant_user="ann")
+        assert scene.tell(StatsReported(1, "w1", (alone,))) == []
+        assert isinstance(scene.controller, SplitMergeControl)
+        assert "300 MiB, most of it of user 'ann': one user cannot be split" in scene.controller.problems()[0]
+        (proposal,) = only(scene.users(s1=3), Propose)
+        assert proposal.command.split_shard.reason == "180 MiB exceed the limit of 128"
 
 
 class TestMerges:
@@ -205,7 +217,7 @@ class TestMerges:
     def test_shards_with_much_data_are_not_merged(self) -> None:
         """Neighbors with a lot of data in total are not merged."""
         scene = Scene()
-        scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 20
+        scene.bytes_per_user = MERGE_BYTES_MAX // 20
         scene.users(s1=9, s2=12, s3=12, s4=7)
         (proposal,) = only(scene.advance(61.0), Propose)
         merge = proposal.command.merge_shards
