@@ -73,6 +73,7 @@ from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
+from worker_agent.shards.upkeep import DiskUpkeep
 from worker_agent.state.service import StateService
 from worker_agent.state.upkeep import Upkeep
 from worker_agent.tasks.owner.host import Owners
@@ -258,7 +259,7 @@ class WorkerAgent:
         stack.push_async_callback(self._intake.arguments.close)
         stack.push_async_callback(self._owners.close)
         stack.push_async_callback(self._state.close)
-        loops = self._upkeep, self._blob_collector, self._sources
+        loops = self._upkeep, self._disk, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
@@ -372,6 +373,8 @@ class WorkerAgent:
         grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
         self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
         self._upkeep = Upkeep(self._shards, self._state.core, state)
+        self._disk = DiskUpkeep(self._shards)
+        self._state.core.disk_levels = self._shards.disk_levels
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
         router, core = self._cluster.task_router, self._state.core
@@ -412,7 +415,7 @@ class WorkerAgent:
             self._quotas,
             ScheduleService(self._owners, core.send, router, callers),
             BlobService(blobs, callers.identify),
-            UserService(core, blobs, self._owners, sdk, forget),
+            UserService(core, blobs, self._owners, self._disk, sdk, forget),
             self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
@@ -541,6 +544,7 @@ class WorkerAgent:
         metrics.source_problems.extend(self._sources.problems)
         metrics.unreachable_peer_ports.update(self._links.unreachable_ports())
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
+        metrics.disk_level = self._disk.level if self._shards.shards else 0
         if abs(skew_ms := self._cluster_clock.skew_ms) > 1000 * self._config.raft.clock_offset_warn_s:
             metrics.clock_skew_ms = skew_ms
         return metrics

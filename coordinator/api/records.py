@@ -1560,6 +1560,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Bytes written per second to all disks."""
     unwritable_shards: int = 0
     """Number of shards that cannot be written because the disk is full or hung. They still serve reads."""
+    disk_level: int = 0
+    """1 if its disk has less free space than twice its reserve, 2 with less than its reserve, otherwise 0."""
     confinement_gaps: Sequence[str] = field(default_factory=list)
     """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
     health: str = ""

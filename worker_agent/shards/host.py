@@ -94,7 +94,7 @@ class Shards:
         """When each shard was dropped. A lease that its replica granted may still be valid."""
         self._started_at = clock.monotonic()
         self._on_successor = on_successor
-        self._directory = directory
+        self.directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self._settings = settings
         self._shards: dict[int, Shard] = {}
@@ -103,9 +103,11 @@ class Shards:
         self._closing: dict[int, asyncio.Task[None]] = {}
         self._parent_locks: dict[int, asyncio.Lock] = {}
         """Held while a child is built from the parent's store."""
-        self._retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
+        self.retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
         self._renewing: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
+        self.disk_levels: dict[str, int] = {}
+        """The workers, including this one, whose disks are nearly full (state/space.py)."""
         self._redirects = Redirects()
         self._addresses: dict[str, str] = {}
         self._corrupt: set[int] = set()
@@ -207,7 +209,7 @@ class Shards:
         for other in (shard.view.shard_id, *shard.view.parents):
             if (closing := self._closing.get(other)) is not None:
                 await asyncio.wait([closing])
-        await self._retained.release(self._path(shard.shard_id))
+        await self.retained.release(self._path(shard.shard_id))
         replace_existing = shard.shard_id in self._corrupt
         parents = shard.view.parents
         parent_locks = [self._parent_locks.setdefault(parent, asyncio.Lock()) for parent in parents]
@@ -223,7 +225,7 @@ class Shards:
             if all(child.is_open for child in children):
                 self._parent_locks.pop(parent, None)
             if len(made) == (2 if len(shard.view.parents) == 1 else 1) and parent not in self._shards:
-                await self._retained.delete_redundant(self._path(parent))
+                await self.retained.delete_redundant(self._path(parent))
 
     def _drop(self, shard: Shard) -> None:
         shard_id, view = shard.view.shard_id, shard.view
@@ -245,15 +247,15 @@ class Shards:
     def _is_in_use(self, path: Path) -> bool:
         """Return True if a shard has this store open, or is about to build its own from it."""
         shard_id = int(path.stem)
-        if path.parent == self._directory and (shard_id in self._shards or shard_id in self._closing):
+        if path.parent == self.directory and (shard_id in self._shards or shard_id in self._closing):
             return True
-        name = path.relative_to(self._directory).as_posix()
+        name = path.relative_to(self.directory).as_posix()
         opening = (shard.view for shard in self._shards.values() if shard.is_opening)
         return any(shard_id in view.parents or (view.recovery and name in view.recovery.paths) for view in opening)
 
     def apply_copy_decisions(self, decisions: session_pb2.CopyDecisions) -> None:
         """Delete or set aside retained copies in the background, as the leader has decided."""
-        self._tasks.spawn(self._retained.apply(decisions), "delete or set aside retained copies")
+        self._tasks.spawn(self.retained.apply(decisions), "delete or set aside retained copies")
 
     async def _recover(self) -> None:
         """Wait until the commit log is replayed. Until then, stores must not be inspected or moved."""
@@ -267,7 +269,7 @@ class Shards:
     async def _sweep(self) -> None:
         """Set aside the stores that restored masters do not know, and remove temporary files left by a crash."""
         await self._recover()
-        names = await in_thread(lambda: {path.name for path in self._directory.glob(f"*{SUFFIX}*")})
+        names = await in_thread(lambda: {path.name for path in self.directory.glob(f"*{SUFFIX}*")})
         # A write-ahead log without its database may belong to a store that was being set aside.
         endings = (SUFFIX, f"{SUFFIX}-new", f"{SUFFIX}-old")
         stems = {name.partition(".")[0] for name in names if name.endswith(endings)}
@@ -285,10 +287,10 @@ class Shards:
             await asyncio.wait([moving])
         for path in map(self._path, unassigned):
             if not await in_thread(path.exists) and path.name not in names:
-                await self._retained.delete_redundant(path)
+                await self.retained.delete_redundant(path)
 
     def _path(self, shard_id: int) -> Path:
-        return store_path(self._directory, shard_id)
+        return store_path(self.directory, shard_id)
 
     # Peers
 
@@ -308,6 +310,8 @@ class Shards:
         shard = self._shards.get(message.shard_id)
         if shard is not None and shard.is_open:
             shard.take(PeerMessage(node_id, message, is_response))
+        elif message.HasField("disk_level"):
+            self._set_disk_level(node_id, message.disk_level)
         elif not message.shard_id:
             self._context.idle.on_message(self._clock.monotonic(), node_id, message, is_response)
         elif not is_response:
@@ -320,6 +324,17 @@ class Shards:
             )
             answer = replication_pb2.ShardMessage(shard_id=message.shard_id, epoch=message.epoch, refuse=refusal)
             self._send(node_id, answer, True)
+
+    def announce_disk_level(self, level: int) -> None:
+        """Tell the primaries, here and on the peers, how full this worker's disk is."""
+        self._set_disk_level(self._node_id, level)
+        for node_id in self._context.connected_peers():
+            self._send(node_id, replication_pb2.ShardMessage(disk_level=level), False)
+
+    def _set_disk_level(self, node_id: str, level: int) -> None:
+        self.disk_levels[node_id] = level
+        if not level:
+            del self.disk_levels[node_id]
 
     async def _renew_leases(self) -> None:
         while True:
@@ -367,6 +382,11 @@ class Shards:
         """The shards, sorted by id."""
         return tuple(map(self._shards.__getitem__, sorted(self._shards)))
 
+    @property
+    def is_swept(self) -> bool:
+        """Whether the unused stores are known, and may be opened."""
+        return self._sweeping is not None and self._sweeping.done()
+
     def reports(self) -> tuple[session_pb2.ReplicaReport, ...]:
         """Return every shard's latest report, to resend in a new session."""
         return tuple(shard.last_report for shard in self.shards if shard.last_report is not None)
@@ -390,7 +410,7 @@ class Shards:
     async def stats(self) -> session_pb2.ShardStatsReport:
         """Return the sizes of the shards that this worker is primary of, and its copies that follow no primary."""
         stats = [await shard.stats() for shard in self.shards if shard.is_primary]
-        copies = await self._retained.scan(self._shards) if self._sweeping is not None and self._sweeping.done() else []
+        copies = await self.retained.scan(self._shards) if self.is_swept else []
         copies += filter(None, (shard.idle_copy() for shard in self.shards))
         return session_pb2.ShardStatsReport(shards=[entry for entry in stats if entry is not None], copies=copies)
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from coordinator.api.v1 import session_pb2
 from coordinator.api.v1.types_pb2 import ShardCopy
-from coordinator.common.model import Clock, Monotonic
+from coordinator.common.model import HASH_SPACE, Clock, Monotonic, key_hash
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.storage.files import SUFFIX
-from worker_agent.storage.retention import REPLACED, SET_ASIDE, delete_retained, inspect_store, move_store
+from worker_agent.storage.retention import REPLACED, SET_ASIDE, delete_retained, inspect_store, move_store, purge_copy
 
 _log = logging.getLogger(__name__)
 
@@ -82,6 +82,31 @@ class RetainedCopies:
             async with self._lock:
                 if (path := self._take(copy)) and await self._try_remove(delete_retained, path):
                     _log.info("shard %d: deleted %s with the leader's approval", copy.shard_id, copy.path)
+
+    async def purge(self, user: str, generation: int, assigned: Collection[int]) -> list[str]:
+        """Remove an erased user from the copies that no replica will use again, and describe those that remain."""
+        # A link to an old commit log holds the records of all shards.
+        links = await in_thread(lambda: list(self._root.rglob(f"*{SUFFIX}-log")))
+        problems = dict.fromkeys(links, "it is deleted once its store can be opened")
+        for path in await in_thread(_list_stores, self._root, {f"{shard_id}{SUFFIX}" for shard_id in assigned}):
+            async with self._lock:
+                try:
+                    problems[path] = (
+                        "it is in use" if self._is_in_use(path) else await self._purge(path, user, generation)
+                    )
+                except (OSError, CoordinatorError) as error:
+                    problems[path] = str(error)
+        return [f"{path.relative_to(self._root).as_posix()} ({why})" for path, why in problems.items() if why]
+
+    async def _purge(self, path: Path, user: str, generation: int) -> str:
+        """Return why a copy still holds the user, if it may."""
+        copy = self._known[path][0] if path in self._known else await in_thread(inspect_store, path)
+        if not copy.lo <= key_hash(user) < (copy.hi or HASH_SPACE):
+            return ""
+        if path.parent == self._root:  # A returning replica may catch up from it, so its rows must match its log.
+            return f"this old copy is deleted after {self._retention_s:g} s, once its shard is fully replicated"
+        await in_thread(purge_copy, path, user, generation)
+        return ""
 
     async def delete_redundant(self, path: Path) -> None:
         """Delete files that need no approval: temporary ones, or a store whose rows are all in other stores here."""

@@ -71,7 +71,7 @@ class Shard:
         self._record_time = RecordTime()
         self._waiting: dict[int, asyncio.Future[int]] = {}
         self.integrity = StoreIntegrity(
-            view.shard_id, context.scrub_stats, self._active_queue, self._is_last_copy, self._abandon
+            view.shard_id, context.scrub_stats, self.active_queue, self._is_last_copy, self._abandon
         )
         self._published: tuple[object, ...] = ()
         self._summary: object = None
@@ -324,7 +324,8 @@ class Shard:
             self._context.copy_rate.refund(CHUNK_BYTES - len(event.chunk.rows))
         self.take(event)
 
-    def _active_queue(self) -> StoreQueue | None:
+    def active_queue(self) -> StoreQueue | None:
+        """Return the queue of the store, while the replica uses it."""
         return self._queue if self.is_open and not self._is_lost else None
 
     def _is_last_copy(self) -> bool:
@@ -404,6 +405,10 @@ class Shard:
         return self.view.restoring_from
 
     @property
+    def in_sync(self) -> Sequence[str]:
+        return self.view.in_sync
+
+    @property
     def in_sync_count(self) -> int:
         return len(self.view.in_sync)
 
@@ -474,7 +479,7 @@ class Shard:
 
     def idle_copy(self) -> types_pb2.ShardCopy | None:
         """Describe the store if it has had no serving primary for two lease periods, so that recovery can use it."""
-        queue, age_s = self._active_queue(), self.stale_age_s()
+        queue, age_s = self.active_queue(), self.stale_age_s()
         if (
             queue is None
             or not self.view.is_initialized

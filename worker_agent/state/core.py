@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
@@ -38,7 +38,7 @@ from coordinator.common.model.errors import (
     TooFewReplicas,
 )
 from coordinator.common.model.keys import BLOB_PREFIX, GENERATION_KEY
-from worker_agent.state import bulk
+from worker_agent.state import bulk, space
 from worker_agent.state import writes as user_state
 from worker_agent.state.admission import Admission
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
@@ -77,6 +77,8 @@ class StateCore:
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
         self.refusals = Refusals()
+        self.disk_levels: Mapping[str, int] = {}
+        """The workers whose disks are nearly full."""
         self.on_write: Callable[[str, Collection[str]], None] = lambda user, keys: None
         """Called with the user and keys of each request's write once it has ended, even if it failed."""
         self.on_erasure: Callable[[str, bytes], None] = lambda user, generation: None
@@ -395,6 +397,9 @@ class StateCore:
                 return None
             case Accept(_, write):
                 self.check_writable(shard)
+                if self.disk_levels and GENERATION_KEY not in verdict.rows:
+                    if (is_large := space.is_large(verdict.rows)) or write.bytes_put:
+                        self.check_space(shard, is_large=is_large)
                 self._check_last_copy(shard, request.user, write.keys)
                 if GENERATION_KEY in verdict.rows:
                     self.on_erasure(request.user, verdict.rows[GENERATION_KEY] or b"")
@@ -425,6 +430,11 @@ class StateCore:
                 f"{self._settings.min_in_sync} (state.min_in_sync); wait until it is repaired"
             )
         self.admission.check_write(shard.shard_id)
+
+    def check_space(self, shard: HostedShard, *, is_large: bool = False) -> None:
+        """Raise Overloaded if a shard's disks are too full for more data."""
+        if self.disk_levels:
+            space.check_space(self.disk_levels, shard.in_sync, self._settings.min_in_sync, is_large=is_large)
 
     def _check_last_copy(self, shard: HostedShard, user: str, keys: Collection[str]) -> None:
         """A corrupt last copy stays in service. A record that cannot be applied to it would block all of its users."""

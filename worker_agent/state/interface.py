@@ -83,6 +83,11 @@ class HostedShard(Protocol):
         ...
 
     @property
+    def in_sync(self) -> Sequence[str]:
+        """The workers that hold the in-sync replicas."""
+        ...
+
+    @property
     def in_sync_count(self) -> int:
         """The number of in-sync replicas in the current assignment, including this one."""
         ...

@@ -43,6 +43,8 @@ FLUSH_INTERVAL_S = 0.1
 """Otherwise one buffer older than FLUSH_AGE_S is flushed per interval, so the cost does not grow with the shards."""
 RETRY_DELAY_S = 1.0
 """Delay between attempts to create the log."""
+REPLACE_TIMEOUT_S = 10.0
+REPLACE_POLL_S = 0.01
 
 _log = logging.getLogger(__name__)
 
@@ -81,6 +83,8 @@ class CommitLoop:
         self._loop = asyncio.get_running_loop()
         self._file: CommitLog | None = None
         self._is_usable = False
+        self._deletions = 0
+        """How often the file has been deleted."""
         self._is_recovered = False
         self._recovery_lock = asyncio.Lock()
         self._create_at_s = 0.0
@@ -122,7 +126,20 @@ class CommitLoop:
     def _replace_file(self) -> None:
         if self._file is not None:
             self._file.close()
+        self._path.unlink(missing_ok=True)
+        self._deletions += 1
         self._file = CommitLog(self._path)
+
+    async def replace_log(self) -> bool:
+        """Flush all stores and delete the file, with its old frames. Returns False if a store still needs it."""
+        deletions, end_s = self._deletions, self._loop.time() + REPLACE_TIMEOUT_S
+        while self._deletions == deletions and self._is_recovered and self._loop.time() < end_s:
+            self._is_usable = False
+            self._flush_if_urgent()
+            if not (self._pins or self._writing):
+                self._writing = asyncio.create_task(self._create(), name="create the commit log")
+            await asyncio.sleep(REPLACE_POLL_S)
+        return self._deletions != deletions
 
     # Turns
 

@@ -45,6 +45,7 @@ from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.storage.codec import size_proof, to_stored, user_hash
 from worker_agent.storage.files import corruption_error, sidecar_path
 from worker_agent.storage.interface import LogRecord, StoreFull
+from worker_agent.storage.space import require_space
 
 FORMAT_VERSION = 1
 FREE_BYTES_MIN = 1 << 20
@@ -59,6 +60,11 @@ BULK_RECORD_BYTES = 128 << 10
 """Batching saves nothing for a record of this size, and the shard's small writes wait for the batch."""
 BULK_WEIGHT = 4
 """The pages of such records count this many times towards a checkpoint, which keeps it short."""
+
+SHRINK_PAGES = 1_024
+"""Pages that one step returns to the file system. The shard's writes wait for it."""
+READERS_WAIT_MS = 50
+"""How long emptying the WAL waits for readers. Only an export reads for longer."""
 
 FLUSH_CHECKPOINT_PAGES = 256
 """Flushes are rare and large, so a long WAL would save them few writes. It would only take space in every store."""
@@ -84,6 +90,8 @@ CREATE TABLE log(
     sequence INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, time_ms INTEGER NOT NULL, payload BLOB NOT NULL,
     crc INTEGER NOT NULL);
 """
+UNPURGED_SCHEMA = "CREATE TABLE IF NOT EXISTS unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
+"""The users who were erased since the file was last rewritten. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT} if hasattr(errno, "EDQUOT") else {errno.ENOSPC}
@@ -178,6 +186,12 @@ def renew_log_token(connection: sqlite3.Connection) -> int:
     return token
 
 
+def count_free_bytes(connection: sqlite3.Connection) -> int:
+    """Return the size of the database's unused pages."""
+    pages: int = connection.execute("PRAGMA freelist_count").fetchone()[0]
+    return pages << 12
+
+
 class translate_errors:
     """Translate SQLite and decoding errors to CorruptData, StoreFull or OSError. Programming errors pass through."""
 
@@ -229,9 +243,10 @@ def check_free_space(path: Path) -> None:
 def has_space_for_copy(path: Path) -> bool:
     """Return whether the disk has space for a second copy of the store, as a split or merge requires."""
     try:
-        return shutil.disk_usage(path.parent).free > path.stat().st_size + FREE_BYTES_MIN
-    except OSError:
+        require_space(path, path.stat().st_size)
+    except (OSError, StoreFull):
         return False
+    return True
 
 
 def _is_disk_full(path: Path) -> bool:
@@ -283,7 +298,8 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
         f"{new_path.absolute().as_uri()}?mode=rwc", uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        connection.executescript(f"PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; BEGIN; {SCHEMA} COMMIT")
+        connection.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; PRAGMA auto_vacuum=INCREMENTAL")
+        connection.executescript(f"BEGIN; {SCHEMA} {UNPURGED_SCHEMA} COMMIT")
         renew_log_token(connection)
         write_meta(connection, meta)
     except BaseException:
@@ -334,11 +350,16 @@ class Writer:
     @contextmanager
     def transaction(self, *, is_durable: bool, pages: int | None = None) -> Iterator[sqlite3.Connection]:
         """Run an atomic transaction. `pages` estimates the pages that it changes; the default is one per row."""
+        with self._writing():
+            yield from self._run(is_durable, pages)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
         if self._failure is not None:
             raise SyncFailed(*self._failure.args)
         try:
             with translate_errors(self._path):
-                yield from self._run(is_durable, pages)
+                yield
         except SyncFailed as error:
             self._failure = error
             raise
@@ -382,6 +403,41 @@ class Writer:
             self._failure = error
         except (StoreFull, OSError):
             pass  # The WAL is intact, and the next checkpoint retries.
+
+    def shrink(self) -> None:
+        """Return some free pages to the file system. This needs next to no space."""
+        with self._writing():
+            self._empty_wal()  # While an export reads, the moved pages would only pile up in the WAL.
+            self.connection.executescript(f"PRAGMA incremental_vacuum({SHRINK_PAGES})")
+            self._empty_wal()
+
+    def rewrite(self) -> None:
+        """Atomically rebuild the database from its rows, and empty the WAL, so that no deleted byte is left in either.
+
+        `secure_delete` would slow down every write, and misses the stale copies of cells that move between pages.
+        """
+        copy_path = sidecar_path(self._path, "new")
+        with self._writing():
+            self._empty_wal()
+            for leftover in (copy_path, sidecar_path(self._path, "again")):
+                leftover.unlink(missing_ok=True)
+            used_bytes = self._path.stat().st_size - count_free_bytes(self.connection)
+            require_space(self._path, 2 * used_bytes, reserve_share=0.25)
+            try:
+                # A plain VACUUM would keep this copy in memory, or outside the data directory.
+                copy_path.touch(PRIVATE_FILE_MODE)
+                self.connection.execute("VACUUM INTO ?", (str(copy_path.absolute()),))
+                with closing(connect_reader(copy_path)) as copy:
+                    copy.backup(self.connection)
+            finally:
+                copy_path.unlink(missing_ok=True)
+            self._empty_wal()
+
+    def _empty_wal(self) -> None:
+        self.connection.executescript(f"PRAGMA busy_timeout={READERS_WAIT_MS}")
+        if self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+            raise OSError(errno.EBUSY, "a backup or an export is reading it", str(self._path))
+        self._pages = 0
 
     def close(self, *, checkpoints: bool = True) -> None:
         """Close the connection, with a final checkpoint unless `checkpoints` is False or an fsync has failed."""

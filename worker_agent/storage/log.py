@@ -62,6 +62,11 @@ def delete_after(connection: sqlite3.Connection, last: int) -> None:
     connection.execute("DELETE FROM log WHERE sequence > ?", (last,))
 
 
+def delete_through(connection: sqlite3.Connection, last: int) -> None:
+    """Delete the records up to and including `last`, which must be applied."""
+    connection.execute("DELETE FROM log WHERE sequence <= ?", (last,))
+
+
 def trim(
     connection: sqlite3.Connection, first: int, applied: int, log_bytes: int, *, records_kept: int, bytes_kept: int
 ) -> tuple[int, int]:

@@ -22,6 +22,7 @@ from coordinator.common.runtime.files import make_private_directory, sync_direct
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
 from worker_agent.storage.interface import StorePosition
+from worker_agent.storage.space import require_space
 from worker_agent.storage.store import ShardStore, delete_store
 
 REPLACED = "replaced"
@@ -69,6 +70,7 @@ def preserve_store(store: ShardStore) -> None:
     position = store.position()
     if not position.is_complete or not position.last:
         return
+    require_space(store.path, store.path.stat().st_size)
     path = _make_directory(store.path.parent, REPLACED) / store.path.name
     try:
         with translate_errors(path):
@@ -82,6 +84,15 @@ def preserve_store(store: ShardStore) -> None:
     except BaseException:
         shutil.rmtree(path.parent, ignore_errors=True)
         raise
+
+
+def purge_copy(path: Path, user: str, generation: int) -> None:
+    """Remove an erased user from a closed store that was replaced or set aside. Raises the errors of a store."""
+    with closing(ShardStore(path)) as store:
+        if not store.has_erased(user, generation):
+            store.erase(user, generation)
+        if not store.is_purged(user, generation):
+            store.purge()
 
 
 def delete_retained(path: Path, root: Path) -> None:

@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.api.v1.user_pb2 import UserGeneration
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.model.shard import SPLIT_BYTES
 from worker_agent.storage.codec import (
     add_digests,
@@ -28,6 +30,8 @@ from worker_agent.storage.files import corruption_error
 
 TOMBSTONES_DROPPED_MAX = 1_000
 """Tombstones purged per call, so that the cleanup after a move does not stall writes."""
+
+_GENERATION_KEY = GENERATION_KEY.encode()
 
 Change = tuple[int, bytes, bytes, int, bytes | None]
 """Stored hash, user, key, version, value; a tombstone has no value."""
@@ -171,6 +175,8 @@ class Tables:
         self._path = path
         self._keeps_tombstones = keeps_tombstones
         self.meta = meta
+        self.has_erased = False
+        """Whether the effects have completed the erasure of a user."""
 
     def put_effects(self, effects: Iterable[tuple[int, replication_pb2.Effects]]) -> None:
         """Apply `(sequence, effects)` pairs, given in log order. `put_requests` stores their request ids."""
@@ -182,6 +188,8 @@ class Tables:
                 key = effect.key.encode()
                 value = effect.value if effect.HasField("value") else None
                 latest[user, key] = (stored_hash, user, key, sequence, value)
+                if key == _GENERATION_KEY and not UserGeneration.FromString(value or b"").is_erasing:
+                    self.note_erasure(user, sequence)
         existing: dict[tuple[bytes, bytes], ExistingRow] = {}
         for user, key, *found in execute_batched(
             self._connection, _EXISTING_ROWS, [change[:3] for change in latest.values()]
@@ -193,6 +201,20 @@ class Tables:
             for stored_hash, user, *size in execute_batched(self._connection, _SIZES_OF, users)
         }
         self._put(latest.values(), existing, sizes)
+
+    def note_erasure(self, user: bytes, sequence: int) -> None:
+        """Record that the file must be purged, with its log through `sequence`."""
+        self._connection.execute("INSERT OR REPLACE INTO unpurged VALUES (?, ?)", (user, sequence))
+        self.has_erased = True
+
+    def erase(self, user: str, generation: int) -> None:
+        """Erase a user outside the log, so that the store keeps its position."""
+        name, applied = user.encode(), self.meta.applied
+        keys = self._connection.execute("SELECT key FROM entries WHERE hash = ? AND user = ?", (user_hash(name), name))
+        deletions = [replication_pb2.Effect(key=key) for (key,) in keys]
+        row = replication_pb2.Effect(key=GENERATION_KEY, value=UserGeneration(number=generation).SerializeToString())
+        self.put_effects([(applied + 1, replication_pb2.Effects(user=user, effects=deletions))])
+        self.put_effects([(applied, replication_pb2.Effects(user=user, effects=[row]))])
 
     def merge(self, bounds: tuple[RowKey, RowKey] | None) -> None:
         """Merge an attached chunk (chunks.py), given the keys of its first and last entry.

@@ -29,18 +29,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.runtime.files import sync_directory, sync_file
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.commit_log import Entry, read_entries, select_replay
 from worker_agent.storage.database import (
     FORMAT_VERSION,
+    UNPURGED_SCHEMA,
     Meta,
     Writer,
     check_free_space,
     connect_reader,
     connect_writer,
+    count_free_bytes,
     finalize_database,
     make_database,
     new_meta,
@@ -51,10 +55,11 @@ from worker_agent.storage.database import (
 )
 from worker_agent.storage.files import Mark, MarkFile, corruption_error, publish, remove_files, sidecar_path
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
-from worker_agent.storage.log import add_records, delete_after, log_bounds, log_records, trim
+from worker_agent.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.storage.reader import StoreReader
-from worker_agent.storage.rows import Tables, find_median
+from worker_agent.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, find_median
 from worker_agent.storage.scan import scrub
+from worker_agent.storage.space import require_space
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,6 +171,11 @@ class ShardStore:
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
         self._median: tuple[int, str] | None = None
+        connection.execute(UNPURGED_SCHEMA)
+        self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
+        """Whether the files may hold bytes of erased users."""
+        self.free_bytes = count_free_bytes(connection)
+        """What `shrink` could return to the file system."""
         applied = self._meta.applied
         self._first, self._last, self._log_bytes = log_bounds(connection, self.path, applied)
         self._last_epoch = self._meta.applied_epoch
@@ -347,6 +357,7 @@ class ShardStore:
                     connection, first, meta.applied, log_bytes + sum(len(record.payload) for record in applied),
                     records_kept=self.settings.log_records_kept, bytes_kept=self.settings.log_bytes_kept,
                 )  # fmt: skip
+                self.free_bytes = count_free_bytes(connection)
         self._meta, self._first, self._log_bytes, self.log_token, self._median = meta, first, log_bytes, token, None
         if records:
             self._last, self._last_epoch, self._logged = records[-1].sequence, records[-1].epoch, (0, 0)
@@ -399,6 +410,7 @@ class ShardStore:
         tables.expire_requests(settings.remembered_ms, settings.requests_kept, REQUESTS_EXPIRED_MAX + len(records))
         tables.drop_tombstones()
         write_meta(connection, tables.meta)
+        self.needs_purge |= tables.has_erased
         return tables.meta
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
@@ -411,6 +423,9 @@ class ShardStore:
         with self._writer.transaction(is_durable=True) as connection:
             for table in ("entries", "users", "requests", "log"):
                 connection.execute(f"DELETE FROM {table}")
+            if self._last:  # This replica may have missed an erasure.
+                Tables(connection, self.path, meta, keeps_tombstones=True).note_erasure(b"", 0)
+                self.needs_purge = True
             write_meta(connection, meta)
             token = renew_log_token(connection)
         self._meta, self._median, self._log_bytes, self.log_token = meta, None, 0, token
@@ -422,6 +437,7 @@ class ShardStore:
         meta = self._meta
         if meta.is_complete or chunk.cursor != meta.copy_cursor:
             raise ValueError(f"{self.path}: a chunk from {chunk.cursor!r} cannot follow {meta.copy_cursor!r}")
+        require_space(self.path, len(chunk.rows))
         with open_chunk(self._writer.connection, chunk, meta) as bounds:
             # The rows of a chunk lie together: about as many pages as their bytes need, and those of their users.
             pages = len(chunk.rows) // 2_048 + chunk.count // 20 + 4
@@ -454,6 +470,55 @@ class ShardStore:
         check_free_space(self.path)
         with self._writer.transaction(is_durable=True) as connection:
             write_meta(connection, self._meta)
+
+    # Deleted data
+
+    def shrink(self) -> bool:
+        """Return some free pages to the file system, and whether more remain."""
+        self._writer.shrink()
+        with translate_errors(self.path):
+            free_bytes = count_free_bytes(self._writer.connection)
+        self.free_bytes = free_bytes if free_bytes < self.free_bytes else 0  # Without progress, do not try for ever.
+        self.release_memory()
+        return self.free_bytes > 0
+
+    def purge(self) -> None:
+        """Remove the bytes of erased users from the files. It drops all tombstones, so no copy may be in progress."""
+        for _ in range(0, self._meta.tombstones, TOMBSTONES_DROPPED_MAX):
+            self.apply(self._meta.applied, keeps_tombstones=False)
+        with self._writer.transaction(is_durable=False) as connection:
+            (sequence,) = connection.execute("SELECT coalesce(max(sequence), 0) FROM unpurged").fetchone()
+            delete_through(connection, min(sequence, self._meta.applied))
+            first, _, log_bytes = log_bounds(connection, self.path, self._meta.applied)
+            self.free_bytes = count_free_bytes(connection)
+        self._first, self._log_bytes = first, log_bytes
+        self._writer.rewrite()
+        with self._writer.transaction(is_durable=True) as connection:
+            connection.execute("DELETE FROM unpurged")
+        self.needs_purge, self.free_bytes = False, 0
+        self.release_memory()
+
+    def has_erased(self, user: str, generation: int) -> bool:
+        """Return whether the store has applied the erasure that began a user's generation."""
+        with translate_errors(self.path), closing(StoreReader(self.path)) as reader:
+            row = UserGeneration.FromString(b"".join(item.value for item in reader.get(user, [GENERATION_KEY])))
+        return row.number >= generation and not row.is_erasing
+
+    def is_purged(self, user: str, generation: int) -> bool:
+        """Return whether the files hold nothing of a user from before a generation."""
+        with translate_errors(self.path):
+            query = "SELECT 1 FROM unpurged WHERE user IN (?, x'')"
+            is_noted = self._writer.connection.execute(query, (user.encode(),)).fetchone()
+        return not is_noted and self.has_erased(user, generation)
+
+    def erase(self, user: str, generation: int) -> None:
+        """Erase a user from a copy that will never follow a primary again. Call `purge` afterwards."""
+        self.apply(self._last, keeps_tombstones=False)  # A recovery from the copy would do the same.
+        with self._writer.transaction(is_durable=True) as connection:
+            tables = Tables(connection, self.path, self._meta, keeps_tombstones=False)
+            tables.erase(user, generation)
+            write_meta(connection, tables.meta)
+        self._meta, self._median = tables.meta, None
 
     # Memory
 

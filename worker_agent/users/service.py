@@ -13,6 +13,7 @@ from coordinator.features.blobs.layout import TRASH
 from worker_agent.blobs.store import BlobRows
 from worker_agent.sdk.cache.private import erase_entries
 from worker_agent.sdk.resources import SdkSettings
+from worker_agent.shards.upkeep import DiskUpkeep
 from worker_agent.state.core import StateCore
 from worker_agent.state.operations import CALL_TIMEOUT_S, request_deadline_s
 from worker_agent.state.routing import Scope
@@ -34,12 +35,14 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         core: StateCore,
         blobs: BlobRows,
         owners: Owners,
+        disk: DiskUpkeep,
         sdk: SdkSettings,
         forget: Callable[[str], Awaitable[None]] | None,
     ) -> None:
         self._core = core
         self._blobs = blobs
         self._owners = owners
+        self._disk = disk
         self._sdk = sdk
         self._forget = forget
 
@@ -70,13 +73,20 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def EraseUserCache(
         self, request: user_pb2.EraseUserCacheRequest, context: Context
     ) -> user_pb2.EraseUserCacheResponse:
-        check_user(request.user)
+        _check(request.user, request.generation)
         try:
+            await self._disk.purge_copies(request.user, request.generation)
             await erase_entries(self._sdk, request.user)
         finally:
             if self._forget:
                 await self._forget(request.user)
         return user_pb2.EraseUserCacheResponse()
+
+    async def ListUserRemains(
+        self, request: user_pb2.ListUserRemainsRequest, context: Context
+    ) -> user_pb2.ListUserRemainsResponse:
+        _check(request.user, request.generation)
+        return user_pb2.ListUserRemainsResponse(places=await self._disk.find_remains(request.user, request.generation))
 
     async def ExportUser(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request: user_pb2.ExportUserRequest, context: Context

@@ -37,10 +37,13 @@ class ShardMessage(_message.Message):
     REFUSE_FIELD_NUMBER: _builtins.int
     RENEW_LEASES_FIELD_NUMBER: _builtins.int
     LEASES_RENEWED_FIELD_NUMBER: _builtins.int
+    DISK_LEVEL_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard; 0 in lease renewals, which cover many shards."""
     epoch: _builtins.int
     """Epoch of the sender's assignment."""
+    disk_level: _builtins.int
+    """How full the sender's disk is, as in NodeMetrics. It has no shard, and is repeated every few seconds."""
     @_builtins.property
     def probe(self) -> Global___Probe:
         """Requests the replica's position, once per epoch and connection."""
@@ -101,12 +104,13 @@ class ShardMessage(_message.Message):
         refuse: Global___Refuse | None = ...,
         renew_leases: Global___RenewLeases | None = ...,
         leases_renewed: Global___LeasesRenewed | None = ...,
+        disk_level: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "disk_level", b"disk_level", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "epoch", b"epoch", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "disk_level", b"disk_level", "epoch", b"epoch", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["probe", "position", "append", "acknowledge", "copy_chunk", "copy_acknowledge", "handoff", "handoff_acknowledge", "refuse", "renew_leases", "leases_renewed"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["probe", "position", "append", "acknowledge", "copy_chunk", "copy_acknowledge", "handoff", "handoff_acknowledge", "refuse", "renew_leases", "leases_renewed", "disk_level"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 

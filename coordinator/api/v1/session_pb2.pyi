@@ -506,6 +506,7 @@ class NodeMetrics(_message.Message):
     DISK_READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     DISK_WRITE_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     UNWRITABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    DISK_LEVEL_FIELD_NUMBER: _builtins.int
     CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     HEALTH_REASONS_FIELD_NUMBER: _builtins.int
@@ -540,6 +541,8 @@ class NodeMetrics(_message.Message):
     """Bytes written per second to all disks."""
     unwritable_shards: _builtins.int
     """Number of shards that cannot be written because the disk is full or hung. They still serve reads."""
+    disk_level: _builtins.int
+    """1 if its disk has less free space than twice its reserve, 2 with less than its reserve, otherwise 0."""
     health: _builtins.str
     """The health verdict: starting, healthy, degraded or unhealthy."""
     certificate_expires_unix_ms: _builtins.int
@@ -588,6 +591,7 @@ class NodeMetrics(_message.Message):
         disk_read_bytes_per_s: _builtins.float = ...,
         disk_write_bytes_per_s: _builtins.float = ...,
         unwritable_shards: _builtins.int = ...,
+        disk_level: _builtins.int = ...,
         confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
         health: _builtins.str = ...,
         health_reasons: _abc.Iterable[_builtins.str] | None = ...,
@@ -603,7 +607,7 @@ class NodeMetrics(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,6 +45,11 @@ class UserServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheResponse.FromString,
                 _registered_method=True)
+        self.ListUserRemains = channel.unary_unary(
+                '/coordinator.api.v1.UserService/ListUserRemains',
+                request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsResponse.FromString,
+                _registered_method=True)
         self.ExportUser = channel.unary_stream(
                 '/coordinator.api.v1.UserService/ExportUser',
                 request_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.ExportUserRequest.SerializeToString,
@@ -64,7 +69,14 @@ class UserServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def EraseUserCache(self, request, context):
-        """Deletes a user's private cache entries and browser contexts. Call every worker, including stateless ones.
+        """Deletes a user's private cache entries, browser contexts and rows in set-aside copies. Call every worker, including stateless ones.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListUserRemains(self, request, context):
+        """Names the files of a shard worker that may still hold what a user stored before an erasure.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -89,6 +101,11 @@ def add_UserServiceServicer_to_server(servicer, server):
                     servicer.EraseUserCache,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheResponse.SerializeToString,
+            ),
+            'ListUserRemains': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUserRemains,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsResponse.SerializeToString,
             ),
             'ExportUser': grpc.unary_stream_rpc_method_handler(
                     servicer.ExportUser,
@@ -151,6 +168,33 @@ class UserService:
             '/coordinator.api.v1.UserService/EraseUserCache',
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_user__pb2.EraseUserCacheResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUserRemains(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.UserService/ListUserRemains',
+            coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_user__pb2.ListUserRemainsResponse.FromString,
             options,
             channel_credentials,
             insecure,

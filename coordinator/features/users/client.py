@@ -21,7 +21,7 @@ from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.client import AsyncSchedulesClient
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
-from coordinator.features.users.erase import erase, read_generation, read_hidden
+from coordinator.features.users.erase import erase, find_remains, read_generation, read_hidden
 from coordinator.features.users.export import export
 from coordinator.features.users.load import load, verify
 from coordinator.features.users.model import IMPORT_KEY, Contents, UserSummary
@@ -120,6 +120,18 @@ class AsyncUsersClient(Namespace):
         _check_user(user)
         await erase(self._connection, user)
 
+    async def remains(self, user: str) -> list[str]:
+        """Describe the workers' files that may still hold bytes of an erased user. Empty once they are gone.
+
+        Args:
+            user: The user's id.
+
+        Raises:
+            Refused: The user has not been erased, or the erasure is unfinished.
+        """
+        _check_user(user)
+        return await find_remains(self._connection, user)
+
 
 class UsersClient(BlockingNamespace[AsyncUsersClient]):
     """The blocking form of `AsyncUsersClient`."""
@@ -130,6 +142,7 @@ class UsersClient(BlockingNamespace[AsyncUsersClient]):
     export = blocking(AsyncUsersClient.export)
     import_ = blocking(AsyncUsersClient.import_)
     erase = blocking(AsyncUsersClient.erase)
+    remains = blocking(AsyncUsersClient.remains)
 
 
 def _check_user(user: str) -> None:

@@ -10,7 +10,14 @@ from typing import Any
 from coordinator.api.v1 import cluster_pb2, types_pb2, user_pb2
 from coordinator.api.v1.state_pb2 import ReadRequest
 from coordinator.api.v1.user_pb2_grpc import UserServiceStub
-from coordinator.common.model.errors import CoordinatorError, ErasureIncomplete, Forbidden, InvalidRequest
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    ErasureIncomplete,
+    Forbidden,
+    InvalidRequest,
+    RefusalReason,
+    Refused,
+)
 from coordinator.common.model.keys import GENERATION_KEY, key_hash
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.errors import translate_rpc_errors
@@ -42,7 +49,7 @@ async def erase(connection: Connection, user: str) -> None:
     erased = await _erase_rows(connection, user, (await read_generation(connection, user)).number)
     problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
     await _note(problems, "the usage history", connection.shared(AsyncQuotasClient).erase_history(user))
-    await _note(problems, "the list of workers", _erase_caches(connection, user, problems))
+    await _note(problems, "the list of workers", _erase_caches(connection, user, erased.generation, problems))
     if problems:
         raise ErasureIncomplete(
             f"the state of user {user!r} is erased, but data may remain in "
@@ -74,21 +81,53 @@ async def _erase_rows(connection: Connection, user: str, above: int) -> user_pb2
     return response
 
 
-async def _erase_caches(connection: Connection, user: str, problems: dict[str, str]) -> None:
-    async def erase_on(node: types_pb2.Node) -> None:
-        async with limit:
-            links = connection.instances if node.is_stateless else connection.workers
-            link = await links.connect(node.grpc_address, CONNECT_TIMEOUT_S)
-            with translate_rpc_errors(node.grpc_address):
-                await _call("EraseUserCache", user_pb2.EraseUserCacheRequest(user=user), link, CACHE_TIMEOUT_S)
+async def find_remains(connection: Connection, user: str) -> list[str]:
+    """See `AsyncUsersClient.remains`."""
+    generation = await read_generation(connection, user)
+    if not generation.number or generation.is_erasing:
+        raise Refused(
+            RefusalReason.PRECONDITION, f"user {user!r} has not been erased, or not to the end; erase the user"
+        )
+    request = user_pb2.ListUserRemainsRequest(user=user, generation=generation.number)
+    answers = await _call_workers(connection, "ListUserRemains", request, asks_instances=False)
+    return [
+        f"worker {node_id}: {place}"
+        for node_id, answer in answers.items()
+        for place in ([f"any file ({answer})"] if isinstance(answer, CoordinatorError) else answer.places)
+    ]
+
+
+async def _erase_caches(connection: Connection, user: str, generation: int, problems: dict[str, str]) -> None:
+    request = user_pb2.EraseUserCacheRequest(user=user, generation=generation)
+    for node_id, answer in (await _call_workers(connection, "EraseUserCache", request, asks_instances=True)).items():
+        if isinstance(answer, CoordinatorError):
+            problems[f"the cache of worker {node_id}"] = str(answer)
+
+
+async def _call_workers(
+    connection: Connection, method: str, request: object, *, asks_instances: bool
+) -> dict[str, Any]:
+    """Return each worker's response or error."""
+
+    async def call(node: types_pb2.Node) -> Any:
+        try:
+            async with limit:
+                links = connection.instances if node.is_stateless else connection.workers
+                link = await links.connect(node.grpc_address, CONNECT_TIMEOUT_S)
+                with translate_rpc_errors(node.grpc_address):
+                    return await _call(method, request, link, CACHE_TIMEOUT_S)
+        except CoordinatorError as error:
+            return error
 
     limit = asyncio.Semaphore(WORKERS_TOGETHER)
     views = (await connection.masters.call(lambda link: link.cluster.ListNodes, cluster_pb2.ListNodesRequest())).nodes
     # An instance that has left is gone with its disk. A shard worker keeps its directory until it is removed.
     nodes = [
-        each.node for each in views if not (each.node.is_stateless and each.node.state == types_pb2.NODE_STATE_LEFT)
+        each.node
+        for each in views
+        if not each.node.is_stateless or (asks_instances and each.node.state != types_pb2.NODE_STATE_LEFT)
     ]
-    await asyncio.gather(*(_note(problems, f"the cache of worker {node.id}", erase_on(node)) for node in nodes))
+    return dict(zip((node.id for node in nodes), await asyncio.gather(*map(call, nodes)), strict=True))
 
 
 def _call(method: str, request: object, link: WorkerLink, timeout_s: float) -> Any:

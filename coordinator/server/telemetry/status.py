@@ -435,6 +435,12 @@ def _disk_problems(state: State, inputs: StatusInputs) -> list[str]:
                 f"worker {name} cannot write to {count} shard{'' if count == 1 else 's'}: {advice}; "
                 "its primaries fail over to writable replicas"
             )
+        elif metrics.disk_level:
+            refused = "large writes" if metrics.disk_level == 1 else "large writes, and perhaps all new data"
+            found.append(
+                f"the disk of worker {name} is nearly full ({metrics.disk_percent:.0f}%), so its shards refuse "
+                f"{refused}; add space or workers, or delete data"
+            )
     return found
 
 

@@ -222,7 +222,9 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
     patch.setattr(files, "os", SharedOs())
     for name in ("fsync", "fdatasync"):
         patch.setattr(os, name, lambda descriptor: disk().sync(descriptor), raising=False)
-    patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0 if disk().is_full else 1 << 40))
+    patch.setattr(
+        shutil, "disk_usage", lambda path: SimpleNamespace(total=1 << 40, free=0 if disk().is_full else 1 << 40)
+    )
     patch.setattr(secrets, "randbelow", lambda limit: disk().rng.randrange(limit))
     patch.setattr(secrets, "token_hex", lambda size: disk().rng.randbytes(size).hex())
     patch.setattr(queue, "CHUNK_BYTES", CHUNK_BYTES)

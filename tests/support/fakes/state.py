@@ -108,6 +108,7 @@ class FakeShard:
         self.is_serving = True
         self.has_handed_off = False
         self.restoring_from = ""
+        self.in_sync = ("w1", "w2")
         self.in_sync_count = 2
         self.has_lease = True
         self.age_s: float | None = 0.0

@@ -184,6 +184,14 @@ class DiskStore(_SqlStore):
         self._path = path
         self._bytes_max = bytes_max
 
+    async def delete_prefix(self, prefix: str) -> None:
+        had_keys = await self._run("SELECT 1 FROM fleet_cache WHERE key > ? AND key < ?", prefix, f"{prefix}g")
+        await super().delete_prefix(prefix)
+        if had_keys:
+            await self._run("VACUUM")  # secure_delete misses the stale copies of rows that have moved between pages.
+        if (await self._run("PRAGMA wal_checkpoint(TRUNCATE)"))[0]:
+            raise TimeoutError("another process keeps the write-ahead log in use")
+
     def _connect(self) -> Any:
         self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
         return sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
@@ -194,6 +202,7 @@ class DiskStore(_SqlStore):
         # SQLite does not wait for its own lock when two processes enable WAL at once.
         with FileLock(f"{self._path}.lock"):
             connection.executescript(f"PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {_SCHEMA}")
+        connection.execute("PRAGMA secure_delete = ON")
 
     def _execute(self, connection: Any, statement: str, parameters: tuple[object, ...]) -> Any:
         def used_bytes() -> int:

@@ -236,9 +236,11 @@ class Owners:
                 return owner
         raise NotPrimary(f"worker {self.worker_id} has not taken over the tasks of the shard yet")
 
-    def check_writable(self, owner: Owner) -> None:
+    def check_writable(self, owner: Owner, *, adds_tasks: bool = False) -> None:
         """Raise a definite error if an owner should be given no new work now."""
-        self._core.check_writable(locate_primary(self._shards, owner.first_hash))
+        self._core.check_writable(shard := locate_primary(self._shards, owner.first_hash))
+        if adds_tasks:
+            self._core.check_space(shard)
 
     async def confirmed(self) -> list[Owner]:
         """Return the owners that are loaded and known to be current."""

@@ -118,7 +118,7 @@ class Intake:
             try:
                 if loop.time() > refuse_at_s:
                     raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
-                self._owners.check_writable(owner)
+                self._owners.check_writable(owner, adds_tasks=True)
             except Overloaded:
                 # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
                 if not self._driver.apply(_are_stored, owner, [tasks[each] for each in indexes]):

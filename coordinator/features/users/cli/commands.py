@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 import click
 
 from coordinator.common.console.formatting import money, size
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import facts
 from coordinator.common.model.escaping import escape
@@ -15,6 +18,8 @@ from coordinator.features.users.client import UsersClient
 from coordinator.features.users.model import Contents, UserSummary
 
 FILE = click.Path(dir_okay=False, path_type=Path)
+PURGE_WAIT_S = 15.0
+PURGE_POLL_S = 0.5
 
 
 def summary_text(found: UserSummary) -> str:
@@ -43,6 +48,18 @@ def contents_text(contents: Contents) -> str:
     return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in asdict(contents).items())
 
 
+def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text: str, wait_s: float = 0) -> None:
+    """Show a result, and where an erased user's old data still is, after waiting for it to leave the disks."""
+    client, end_s = session.client(UsersClient), time.monotonic() + wait_s
+    while (remains := client.remains(user)) and time.monotonic() < end_s:
+        time.sleep(PURGE_POLL_S)
+    lines = ["the erased data is gone from the cluster's disks"]
+    if remains:
+        lines = ["the erased data may still be in these files; `clusterctl users show` tells when it is gone:"]
+        lines += [f"  {escape(place)}" for place in remains]
+    session.show(plain | {"remains": remains}, lambda: join_lines(text, *lines))
+
+
 @click.group(cls=Group)
 def users() -> None:
     """Show, export, import or erase everything that the cluster holds for one user.
@@ -62,12 +79,17 @@ def users() -> None:
 def show_user(session: Session, user: str) -> None:
     """Show the state, blobs, schedules, tasks and model usage of USER in numbers.
 
+    After an erasure, also show which files and backups may still hold the erased data.
+
     \b
     Example:
       clusterctl users show ann
     """
     found = session.client(UsersClient).show(user)
-    session.show(asdict(found), lambda: summary_text(found))
+    if found.generation and found.unfinished != "erase":
+        _show_with_remains(session, user, asdict(found), summary_text(found))
+    else:
+        session.show(asdict(found), lambda: summary_text(found))
 
 
 @users.command("export", short_help="Write the data of USER to FILE.")
@@ -112,11 +134,14 @@ def erase_user(session: Session, user: str) -> None:
     """Delete the state, tasks, journals, schedules, blobs and private cache of USER. This cannot be undone.
 
     Running tasks cannot write afterwards. If a part of the cluster cannot be reached, the command names it and fails;
-    repeat it later. Existing backups and exports keep their copy. `clusterctl usage` then counts USER as (erased).
+    repeat it later. `clusterctl usage` then counts USER as (erased).
+
+    The workers then remove the deleted bytes from their files. The command waits briefly for that, and names the files
+    and backups that still hold them. `clusterctl users show` does the same later.
 
     \b
     Example:
       clusterctl users erase ann
     """
     session.client(UsersClient).erase(user)
-    session.show({"user": user}, lambda: f"erased {escape(user)}")
+    _show_with_remains(session, user, {"user": user}, f"erased {escape(user)}", PURGE_WAIT_S)

@@ -95,7 +95,7 @@ def test_erasing_leaves_nothing_and_new_tasks_start_empty(
     assert "2 failed" in clusterctl(cluster, "users", "show", "ann")
     assert private_entries(cluster, redis) == (2, 2)
 
-    assert clusterctl(cluster, "users", "erase", "ann") == "erased ann\n"
+    assert clusterctl(cluster, "users", "erase", "ann").startswith("erased ann\nthe erased data is gone")
     assert not client.users.show("ann").exists
     assert row_keys(client, "ann") == [GENERATION_KEY]
     assert private_entries(cluster, redis) == (1, 1)

@@ -1,0 +1,148 @@
+"""Real workers whose disks fill up, whose shards grow, and whose files must lose an erased user."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coordinator.cli.main import cli
+from coordinator.client import ErasureIncomplete, Overloaded
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import key_hash
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster
+from tests.support.cluster import Cluster
+from tests.support.faults.small_disk import small_disk
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
+
+APP = "tests.support.apps.erasure:app"
+GONE = "the erased data is gone from the cluster's disks"
+
+
+def clusterctl(cluster: LocalCluster, *arguments: str) -> str:
+    result = CliRunner().invoke(cli, ["--config", str(cluster.config_path), *arguments])
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+def files_with(cluster: LocalCluster, *texts: bytes) -> set[str]:
+    """Search every file of the cluster, including the masters' and the daemons' logs."""
+    paths = [path for path in cluster.directory.rglob("*") if path.is_file()]
+    return {str(path.relative_to(cluster.directory)) for path in paths for text in texts if text in path.read_bytes()}
+
+
+def store_everything(cluster: LocalCluster, user: str) -> tuple[bytes, ...]:
+    """Store a secret in every way, between the rows of other users. Return what to search for."""
+    client, text, noise = cluster.client(), secrets.token_hex(16), os.urandom(2 << 20)
+    for number in range(60):
+        client.state.put(user, f"{text}-{number % 20}", text.encode() * 5 * number)
+        client.state.put(f"neighbour-{number}", "kept", bytes(300))
+    client.state.append(user, "log", text.encode())
+    client.state.delete(user, f"{text}-0")
+    client.blobs.put(user, text, noise)
+    client.tasks.submit("remember", {"text": text}, user=user).result(WAIT_S)
+    for name in ("fail", "wait"):
+        client.tasks.submit(name, {"text": text}, user=user)
+    wait_until(lambda: client.users.show(user).tasks == {"failed": 1, "succeeded": 1, "waiting": 2}, "the tasks ran")
+    return text.encode(), *(noise[start : start + 32] for start in range(100, len(noise), 200_000))
+
+
+def test_an_erased_user_leaves_every_file(tmp_path: Path) -> None:
+    """That includes a set-aside copy, and a replica that was down, which needs no further command."""
+    with app_cluster(tmp_path, APP) as cluster:
+        client = cluster.client()
+        texts = store_everything(cluster, "ann")
+        assert {Path(name).name for name in files_with(cluster, *texts)} >= {"commit.log", "entries.db-wal"}
+        assert GONE in clusterctl(cluster, "users", "erase", "ann")
+        assert files_with(cluster, *texts) == set()
+
+        texts = store_everything(cluster, "bob")
+        cluster.stop(["w1"])
+        name, shards = f"{client.users.show('bob').shard_id}.sqlite", tmp_path / "data" / "w1" / "shards"
+        (aside := shards / "set-aside-0").mkdir()
+        shutil.copy(shards / name, aside)
+        with pytest.raises(ErasureIncomplete, match="w1"):
+            client.users.erase("bob")
+        assert "worker w1: any file" in clusterctl(cluster, "users", "show", "bob")
+        cluster.start(["w1"])
+        wait_until(lambda: f"data/w1/shards/{name}" not in files_with(cluster, *texts), "w1 has purged its replica")
+        assert f"data/w1/shards/set-aside-0/{name}" in files_with(cluster, *texts)
+        wait_until(lambda: GONE in clusterctl(cluster, "users", "show", "bob"), "nothing remains")
+        assert files_with(cluster, *texts) == set()
+        assert (aside / name).exists()
+
+        client.state.put("bob", "new", b"value")
+        for worker in cluster.worker_ids:
+            cluster.kill(worker)
+        cluster.start(cluster.worker_ids)
+        assert client.state.get("bob", "new")
+        assert all(client.state.get(f"neighbour-{number}", "kept") for number in range(60))
+
+
+def until_refused(write: Callable[[int], object], match: str) -> None:
+    with pytest.raises(Overloaded, match=match):
+        list(map(write, count()))
+
+
+@pytest.mark.parametrize("full", [["w1"], ["w1", "w2"]], ids=["one", "all"])
+def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path: Path, full: list[str]) -> None:
+    """Other users go on, no replica is lost, and deletion works even when small writes have filled the rest."""
+    with ExitStack() as stack:
+        disks = [tmp_path / "data" / worker for worker in full]
+        for disk in disks:
+            stack.enter_context(small_disk(disk, 160 << 20))
+        cluster = stack.enter_context(app_cluster(tmp_path, APP))
+        client, hasty = cluster.client(), cluster.client(timeout_s=2.0)
+        epochs = [shard.epoch for shard in client.shards.list().shards]
+        until_refused(lambda n: hasty.blobs.put("ann", f"b{n}", os.urandom(8 << 20)), "w1.* large writes are refused")
+        for user in map("user-{}".format, range(12)):
+            client.state.put(user, "small", bytes(1_000))
+            assert client.tasks.submit("echo", {"text": "hi"}, user=user).result(WAIT_S) == "hi"
+        wait_until(lambda: "disk of worker w1 is nearly full" in " ".join(client.status().problems), "status tells")
+        if len(full) == 2:
+            until_refused(lambda n: hasty.state.put("ann", f"k{n}", os.urandom(60_000)), "new writes are refused")
+            with pytest.raises(Overloaded, match="new writes are refused"):
+                hasty.tasks.submit("echo", {"text": "hi"}, user="ann")
+            assert client.state.get("user-0", "small")
+            client.state.delete("user-0", "small")
+        assert GONE in clusterctl(cluster, "users", "erase", "ann")
+        assert all(shutil.disk_usage(disk).used < 20 << 20 for disk in disks)
+        client.blobs.put("bob", "photo", os.urandom(8 << 20))
+        assert [shard.epoch for shard in client.shards.list().shards] == epochs
+
+
+def one_shard(config: ClusterConfig) -> ClusterConfig:
+    return replace(config, placement=replace(config.placement, shards=1, replicas=1))
+
+
+def test_a_shard_is_split_by_size_and_deleted_values_return_their_space(tmp_path: Path) -> None:
+    """Two splits leave a large user alone, and `status` names that user once the shard is oversized."""
+    with Cluster(tmp_path, masters=1, workers=1, change=one_shard) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client, value = cluster.client(), os.urandom(1 << 20)
+        users = sorted(map("user-{}".format, range(5)), key=key_hash)
+        for user in users:
+            client.state.put(user, "small", b"value")
+        for number in range(130):
+            client.state.put(large := users[2], f"k{number}", value)
+        wait_until(lambda: len({client.users.show(user).shard_id for user in users}) == 3, "the large user is alone")
+        for number in range(130, 260):
+            client.state.put(large, f"k{number}", value)
+        wait_until(lambda: f"of user {large!r}: one user cannot" in " ".join(client.status().problems), "status tells")
+        for number in range(260):
+            client.state.delete(large, f"k{number}")
+        shards = tmp_path / "data" / "w1" / "shards"
+        wait_until(lambda: sum(path.stat().st_size for path in shards.iterdir()) < 40 << 20, "the files have shrunk")
+        assert all(client.state.get(user, "small") for user in users)

@@ -1,0 +1,33 @@
+"""Refuse writes as disks fill up: large ones first, then all that add data, and never deletions. Pure.
+
+A replica that ran out of space could not apply a deletion, so large writes stop for the fullest in-sync replica. Small
+ones stop only when the shard could not go on without its full replicas, so that one full disk stops no user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from coordinator.common.model.errors import Overloaded
+from coordinator.features.blobs.layout import DATA
+
+LOW, FULL = 1, 2
+"""The levels of a disk with less free space than twice its reserve, and than its reserve (storage/space.py)."""
+LARGE_WRITE_BYTES = 64 << 10
+
+
+def is_large(rows: Mapping[str, bytes | None]) -> bool:
+    """Return whether a write is large, or stores a part of a blob."""
+    sizes = {key: len(value) for key, value in rows.items() if value}
+    return sum(sizes.values()) >= LARGE_WRITE_BYTES or any(key.startswith(DATA) for key in sizes)
+
+
+def check_space(levels: Mapping[str, int], in_sync: Sequence[str], min_in_sync: int, *, is_large: bool) -> None:
+    """Raise Overloaded if a shard must refuse a write that adds data. `levels` has the disks by worker."""
+    short = [name for name in in_sync if levels.get(name, 0) >= (LOW if is_large else FULL)]
+    if short and (is_large or len(in_sync) - len(short) < min_in_sync):
+        raise Overloaded(
+            f"the disk of {', '.join(short)} is nearly full, so {'large' if is_large else 'new'} writes are refused; "
+            "delete data or add space",
+            retry_after_s=1.0,
+        )
