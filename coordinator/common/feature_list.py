@@ -185,6 +185,9 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(
+        "backups", server="coordinator.features.backups.server:PART", roles="coordinator.features.backups.roles:ROLES"
+    ),
+    Feature(
         "autoscaling",
         machine="coordinator.features.scaling.autoscaling.machine:PART",
         server="coordinator.features.scaling.autoscaling.server:PART",

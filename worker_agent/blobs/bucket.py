@@ -6,12 +6,10 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import timedelta
 from typing import Protocol
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 from coordinator.common.model.errors import ConfigError, Overloaded
-from coordinator.common.model.extras import requires_extra
+from coordinator.features.blobs.bucket import describe_failure, open_bucket, secrets_of
 from coordinator.features.blobs.transfer import sha256
 
 TIMEOUT_S = 8.0
@@ -39,27 +37,14 @@ class S3Bucket:
 
     def __init__(self, url: str, cluster_id: Callable[[], str]) -> None:
         """Make no connection yet. Raises ConfigError."""
-        with requires_extra("s3", "blobs.url"):
-            from obstore.store import S3Store
-
-        parts = urlsplit(url)
-        options = dict(parse_qsl(parts.query))
-        self._secrets = [unquote(each) for each in (parts.username, parts.password) if each]
-        if self._secrets:
-            options["access_key_id"], options["secret_access_key"] = self._secrets
-        elif "AWS_SECRET_ACCESS_KEY" in os.environ:
+        self._store = open_bucket(url, "blobs.url", TIMEOUT_S)
+        if not secrets_of(url) and "AWS_SECRET_ACCESS_KEY" in os.environ:
             raise ConfigError(
                 ["blobs.url has no key, and handlers would inherit AWS_SECRET_ACCESS_KEY; put the key in blobs.url"]
             )
         self._cluster_id = cluster_id
         self._problem = ""
-        self._store = S3Store(
-            parts.hostname,
-            prefix=parts.path.strip("/") or None,
-            config=options,  # type: ignore[arg-type]  # The pattern of the option allows only known keys.
-            client_options={"allow_http": True, "timeout": timedelta(seconds=TIMEOUT_S)},
-            retry_config={"max_retries": 0},
-        )
+        self._url = url
 
     def name(self, owner: str, chunk_hash: str, nonce: str) -> str:
         """See `Bucket`."""
@@ -87,11 +72,8 @@ class S3Bucket:
             yield
         except Exception as error:
             if (kind := type(error).__name__) != self._problem:
-                # A server's answer can quote the key and the signed request.
-                self._problem, detail = kind, str(error).partition("\n")[0].partition("<")[0]
-                for secret in self._secrets:
-                    detail = detail.replace(secret, "***")
-                _log.warning("cannot %s the bucket: %s: %s", action, kind, detail)
+                self._problem = kind
+                _log.warning("cannot %s the bucket: %s", action, describe_failure(error, self._url))
             message = f"cannot {action} the bucket at blobs.url ({kind}); see the worker's log"
             raise Overloaded(message, retry_after_s=1.0) from None
         self._problem = ""

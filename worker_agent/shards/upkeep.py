@@ -29,8 +29,8 @@ MEASURE_S_MIN, MEASURE_S_MAX = 0.1, 5.0
 INTERVAL_S = 2.0
 FREE_BYTES_KEPT = 4 << 20
 """Free pages that a store keeps unless the disk is low. Trimming its log frees 2 MiB, which it soon needs again."""
-PURGE_TIME_SHARE = 0.01
-"""A purge holds up the shard's writes, so erasures that follow it closely share the next one."""
+PURGE_TIME_SHARE = 0.05
+"""A purge copies the whole shard, so erasures that follow it closely share the next one."""
 PURGE_WAIT_S_MAX = 600.0
 
 _log = logging.getLogger(__name__)
@@ -76,11 +76,12 @@ class DiskUpkeep:
     async def _purge(self, shard: Shard) -> None:
         loop = asyncio.get_running_loop()
         start_s, (due_s, problem) = loop.time(), self._purges.get(shard, (0.0, ""))
-        # A purge drops the tombstones, which a copy needs.
-        if not (queue := shard.active_queue()) or not queue.store.needs_purge or shard.view.joining or start_s < due_s:
+        if not (queue := shard.active_queue()) or not queue.store.needs_purge or start_s < due_s:
+            return
+        if shard.view.joining or not queue.store.position().is_complete:  # A copy needs the tombstones.
             return
         try:
-            await queue.call(ShardStore.purge)
+            await queue.purge()
             problem = ""
         except (OSError, CoordinatorError) as error:
             if not problem:

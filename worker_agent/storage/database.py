@@ -350,11 +350,12 @@ class Writer:
     @contextmanager
     def transaction(self, *, is_durable: bool, pages: int | None = None) -> Iterator[sqlite3.Connection]:
         """Run an atomic transaction. `pages` estimates the pages that it changes; the default is one per row."""
-        with self._writing():
+        with self.writing():
             yield from self._run(is_durable, pages)
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def writing(self) -> Iterator[None]:
+        """Translate the errors of a block, and remember a failed fsync."""
         if self._failure is not None:
             raise SyncFailed(*self._failure.args)
         try:
@@ -406,37 +407,17 @@ class Writer:
 
     def shrink(self) -> None:
         """Return some free pages to the file system. This needs next to no space."""
-        with self._writing():
-            self._empty_wal()  # While an export reads, the moved pages would only pile up in the WAL.
+        self.empty_wal()  # While an export reads, the moved pages would only pile up in the WAL.
+        with self.writing():
             self.connection.executescript(f"PRAGMA incremental_vacuum({SHRINK_PAGES})")
-            self._empty_wal()
+        self.empty_wal()
 
-    def rewrite(self) -> None:
-        """Atomically rebuild the database from its rows, and empty the WAL, so that no deleted byte is left in either.
-
-        `secure_delete` would slow down every write, and misses the stale copies of cells that move between pages.
-        """
-        copy_path = sidecar_path(self._path, "new")
-        with self._writing():
-            self._empty_wal()
-            for leftover in (copy_path, sidecar_path(self._path, "again")):
-                leftover.unlink(missing_ok=True)
-            used_bytes = self._path.stat().st_size - count_free_bytes(self.connection)
-            require_space(self._path, 2 * used_bytes, reserve_share=0.25)
-            try:
-                # A plain VACUUM would keep this copy in memory, or outside the data directory.
-                copy_path.touch(PRIVATE_FILE_MODE)
-                self.connection.execute("VACUUM INTO ?", (str(copy_path.absolute()),))
-                with closing(connect_reader(copy_path)) as copy:
-                    copy.backup(self.connection)
-            finally:
-                copy_path.unlink(missing_ok=True)
-            self._empty_wal()
-
-    def _empty_wal(self) -> None:
-        self.connection.executescript(f"PRAGMA busy_timeout={READERS_WAIT_MS}")
-        if self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-            raise OSError(errno.EBUSY, "a backup or an export is reading it", str(self._path))
+    def empty_wal(self) -> None:
+        """Checkpoint everything and truncate the WAL. Raises OSError if a reader still needs it."""
+        with self.writing():
+            self.connection.executescript(f"PRAGMA busy_timeout={READERS_WAIT_MS}")
+            if self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+                raise OSError(errno.EBUSY, "a backup or an export is reading it", str(self._path))
         self._pages = 0
 
     def close(self, *, checkpoints: bool = True) -> None:

@@ -6,6 +6,7 @@
     7.sqlite-mark   the high-water mark; locked while the store is open
     7.sqlite-log    a link to a commit log with records that the database lacks (commit_loop.py); rare
     7.sqlite-new    a database under construction; disposable
+    7.sqlite-purged a link to the database that a purge replaces (purge.py); disposable
     7.sqlite-again  a WAL copy under construction (reopen.py); disposable
 
 **The high-water mark.** SQLite replays the WAL up to the first invalid frame and silently drops the rest. That is right
@@ -190,7 +191,19 @@ def remove_files(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         replace_file(path, old_path)
         sync_directory(path.parent)
-    for suffix in ("wal", "shm", "log", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
+    for suffix in (
+        "wal",
+        "shm",
+        "log",
+        "again",
+        "new",
+        "new-journal",
+        "new-wal",
+        "new-shm",
+        "new-mark",
+        "purged",
+        "old",
+    ):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
 

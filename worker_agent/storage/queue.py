@@ -16,9 +16,11 @@ That operation is still reported as failed, with the reopened store's position.
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,6 +34,7 @@ from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.commit_loop import CommitLoop
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import Reader, StoreFull, StoreStats
+from worker_agent.storage.purge import copy_rows, discard_copy, swap
 from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.retention import preserve_store
 from worker_agent.storage.store import ShardStore
@@ -135,15 +138,34 @@ class StoreQueue:
         await asyncio.wait([future])
         return None if future.cancelled() else cast("Result", future.result())
 
-    async def read(self, function: Callable[[ShardStore], Result]) -> Result | None:
+    async def read(self, function: Callable[[ShardStore], Result], pool: Executor | None = None) -> Result | None:
         """Like `call`, for a long read that opens its own connection. Later operations do not wait for it."""
         if not await self.call(lambda store: True) or self._is_closed or self._reopen_task is not None:
             return None
-        reading = self._loop.run_in_executor(self._commits.pools.copies, function, self.store)
+        reading = self._loop.run_in_executor(pool or self._commits.pools.copies, function, self.store)
         self._long_reads.add(reading)
         reading.add_done_callback(self._long_reads.discard)
         result = await asyncio.shield(reading)
         return None if self._is_closed else result
+
+    async def purge(self) -> None:
+        """Remove erased users from the store's files (purge.py), unless it closes or fails. Raises its errors."""
+
+        async def replace_if_unread(replace_file: Callable[[], None]) -> None:
+            if self._long_reads or self._reading or self.store.reader().snapshots or self.buffer.is_dirty:
+                raise OSError(errno.EBUSY, "a backup, an export or a copy is reading it", str(self.store.path))
+            replace_file()
+
+        def on_loop(replace_file: Callable[[], None]) -> None:
+            asyncio.run_coroutine_threadsafe(replace_if_unread(replace_file), self._loop).result()
+
+        if self.reader() is None or (sequence := await self.call(ShardStore.begin_purge)) is None:
+            return
+        try:
+            if await self.read(partial(copy_rows, is_cancelled=lambda: self._is_closed), self._commits.pools.openings):
+                await self.call(lambda store: swap(store, sequence, on_loop))
+        finally:
+            await self.read(discard_copy, self._commits.pools.openings)
 
     async def stats(self) -> StoreStats | None:
         """Return size statistics, or None if the query was dropped. An unchanged database is not queried again."""

@@ -43,6 +43,8 @@ class StoreReader:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._connection = connect_reader(path)
+        self.snapshots = 0
+        """How many of its snapshots are open."""
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -63,9 +65,22 @@ class StoreReader:
         """Open a separate reader that does not see later writes. The write-ahead log grows until it is closed."""
         with translate_errors(self._path):
             reader = StoreReader(self._path)
-        with closing(reader), reader.transaction():
-            reader.applied()  # SQLite takes the snapshot at the first read.
-            yield reader
+        self.snapshots += 1
+        try:
+            with closing(reader), reader.transaction():
+                reader.applied()  # SQLite takes the snapshot at the first read.
+                yield reader
+        finally:
+            self.snapshots -= 1
+
+    @contextmanager
+    def disconnected(self) -> Iterator[None]:
+        """Close the connection for a block that replaces the file."""
+        self.close()
+        try:
+            yield
+        finally:
+            self._connection = connect_reader(self._path)
 
     def keys(self, user: str, limit: int, prefix: str = "", from_key: str = "") -> list[str]:
         """Return a user's first `limit` keys with the given prefix from `from_key` on, without their values."""

@@ -22,6 +22,7 @@ from coordinator.common.runtime.files import make_private_directory, sync_direct
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
 from worker_agent.storage.interface import StorePosition
+from worker_agent.storage.purge import purge_unshared
 from worker_agent.storage.space import require_space
 from worker_agent.storage.store import ShardStore, delete_store
 
@@ -92,7 +93,7 @@ def purge_copy(path: Path, user: str, generation: int) -> None:
         if not store.has_erased(user, generation):
             store.erase(user, generation)
         if not store.is_purged(user, generation):
-            store.purge()
+            purge_unshared(store)
 
 
 def delete_retained(path: Path, root: Path) -> None:

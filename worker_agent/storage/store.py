@@ -22,6 +22,7 @@ Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 
 from __future__ import annotations
 
+import errno
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -32,7 +33,7 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import GENERATION_KEY
-from coordinator.common.runtime.files import sync_directory, sync_file
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.commit_log import Entry, read_entries, select_replay
@@ -40,6 +41,7 @@ from worker_agent.storage.database import (
     FORMAT_VERSION,
     UNPURGED_SCHEMA,
     Meta,
+    SyncFailed,
     Writer,
     check_free_space,
     connect_reader,
@@ -482,20 +484,64 @@ class ShardStore:
         self.release_memory()
         return self.free_bytes > 0
 
-    def purge(self) -> None:
-        """Remove the bytes of erased users from the files. It drops all tombstones, so no copy may be in progress."""
+    def begin_purge(self) -> int:
+        """Delete the log through the latest erasure, and return its sequence. No copy may need the tombstones."""
         for _ in range(0, self._meta.tombstones, TOMBSTONES_DROPPED_MAX):
             self.apply(self._meta.applied, keeps_tombstones=False)
         with self._writer.transaction(is_durable=False) as connection:
-            (sequence,) = connection.execute("SELECT coalesce(max(sequence), 0) FROM unpurged").fetchone()
-            delete_through(connection, min(sequence, self._meta.applied))
+            sequence: int = connection.execute("SELECT coalesce(max(sequence), 0) FROM unpurged").fetchone()[0]
+            delete_through(connection, sequence)
             first, _, log_bytes = log_bounds(connection, self.path, self._meta.applied)
             self.free_bytes = count_free_bytes(connection)
         self._first, self._log_bytes = first, log_bytes
-        self._writer.rewrite()
+        return sequence
+
+    def catch_up(self, copy: ShardStore) -> None:
+        """Bring an earlier copy of this store to its position, and leave both durable without their WALs.
+
+        The reader must be open (see `Writer.release`).
+        """
+        start = copy._meta.applied
+        if not (self._meta.is_complete and copy._meta.is_complete and self._first <= start + 1 <= self._last + 1):
+            raise OSError(errno.EBUSY, "it is written faster than it can be rewritten", str(self.path))
+        copy.truncate(start)
+        with translate_errors(self.path):
+            records = list(log_records(self._writer.connection, self.path, start + 1))
+        copy._write(records, self._meta.applied, keeps_tombstones=self._meta.tombstones > 0)
+        copy.see_epoch(self._meta.epoch_seen)
+        if copy.digest() != self.digest():
+            raise OSError(errno.EBUSY, "it was replaced while it was being rewritten", str(self.path))
+        with copy._writer.transaction(is_durable=True) as connection:
+            copy.log_token = renew_log_token(connection)
+        for store in (copy, self):
+            store._writer.empty_wal()
+        self._writer.release()
+
+    def replace_with(self, copy: ShardStore) -> None:
+        """Put a closed copy from `catch_up` in place of the database. Call it on the reader's thread."""
+        with self._writer.writing():
+            try:
+                with self.reader().disconnected():
+                    replace_file(copy.path, self.path)
+                    self._meta, self._first, self._log_bytes = copy._meta, copy._first, copy._log_bytes
+                    self.log_token, self.free_bytes = copy.log_token, copy.free_bytes
+            except sqlite3.Error as error:  # The reader did not connect again, so the store must be reopened.
+                raise SyncFailed(errno.EIO, str(error)) from error
+        if self._is_compact:
+            self.make_compact()
+
+    def finish_purge(self, sequence: int) -> None:
+        """Make the replacement durable, and forget the erasures through `sequence`."""
+        with self._writer.writing():
+            try:
+                sync_directory(self.path.parent)
+            except OSError as error:  # Power loss could bring the old file back, so nothing may be written to the new.
+                raise SyncFailed(*error.args) from error
+        for leftover in ("purged", "again"):
+            sidecar_path(self.path, leftover).unlink(missing_ok=True)
         with self._writer.transaction(is_durable=True) as connection:
-            connection.execute("DELETE FROM unpurged")
-        self.needs_purge, self.free_bytes = False, 0
+            connection.execute("DELETE FROM unpurged WHERE sequence <= ?", (sequence,))
+            self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
         self.release_memory()
 
     def has_erased(self, user: str, generation: int) -> bool:
@@ -512,7 +558,7 @@ class ShardStore:
         return not is_noted and self.has_erased(user, generation)
 
     def erase(self, user: str, generation: int) -> None:
-        """Erase a user from a copy that will never follow a primary again. Call `purge` afterwards."""
+        """Erase a user from a copy that will never follow a primary again. Purge it afterwards."""
         self.apply(self._last, keeps_tombstones=False)  # A recovery from the copy would do the same.
         with self._writer.transaction(is_durable=True) as connection:
             tables = Tables(connection, self.path, self._meta, keeps_tombstones=False)

@@ -13,8 +13,9 @@ from coordinator.cli.backup.encryption import parse_recipient
 from coordinator.cli.backup.file import BackupFile, read_backup
 from coordinator.cli.backup.load import load_user_state
 from coordinator.cli.backup.options import identity_option
+from coordinator.cli.backup.recover import MASTER_ID, WORKER_ID, recover
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import master_settings
+from coordinator.common.config.loader import CONFIG_NAME, master_settings
 from coordinator.common.console.formatting import local_time, size
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress
@@ -22,6 +23,7 @@ from coordinator.common.console.session import Command, Group, Session, pass_ses
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
+from coordinator.common.model.extras import check_extra
 from coordinator.core.machine.backup import (
     RestoreOptions,
     check_restored_id,
@@ -46,6 +48,7 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
         ("contents", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
         ("user state", f"{file.users} users, {file.keys} keys" if file.sections else "not included"),
         *([("tasks", file.skipped_note)] if file.skipped_note else []),
+        *([("files", ", ".join(sorted(header.files)))] if header.files else []),
         ("encryption", "age" if file.identities else "none; the file is unencrypted (see `backup create --recipient`)"),
         ("file", f"{file.path}, {size(file.path.stat().st_size)}, verified"),
     ]
@@ -53,7 +56,7 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
 
 @click.group(cls=Group)
 def backup() -> None:
-    """Create or verify a backup.
+    """Create or verify a backup, or recover from a scheduled one.
 
     \b
     Examples:
@@ -121,6 +124,42 @@ def verify(session: Session, file: Path, identity_path: Path | None) -> None:
     _show(session, result)
 
 
+@backup.command("recover", short_help="Restore the newest scheduled backup onto this machine.")
+@click.argument("location")
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@identity_option
+@click.option("--pause-cron", is_flag=True, help="Start with all jobs paused and all unfinished launches ended.")
+@pass_session
+def recover_here(
+    session: Session, location: str, directory: Path, identity_path: Path | None, pause_cron: bool
+) -> None:
+    """Restore the newest scheduled backup in LOCATION onto this machine, into the empty DIRECTORY.
+
+    LOCATION is the old cluster's backup.url, or one file from there. The result is a stopped cluster of one master and
+    one worker, with the old one's data, settings, tokens and CA. Writes made after the backup are lost.
+
+    \b
+    Examples:
+      clusterctl backup recover /mnt/backups ~/fleet --identity key
+      clusterctl backup recover 's3://backups/fleet?region=eu-west-1' ~/fleet --identity key
+    """
+    check_extra("server", "a cluster")
+    try:
+        with Progress() as progress:
+            source = recover(location, identity_path, directory := directory.absolute(), pause_cron, progress.update)
+    except OSError as error:
+        raise CoordinatorError(f"nothing was restored into {directory}: {error}") from None
+    config, taken = directory / CONFIG_NAME, local_time(source.masters.header.taken_unix_ms)
+    text = join_lines(
+        f"restored {source.users} users from {source.path.name}, taken {taken}",
+        "It will write its own backups to the same place; for a trial, first remove [backup] from its configuration.",
+        "next: start it with",
+        f"  coordinator --config {config} --id {MASTER_ID}",
+        f"  worker-agent --config {config} --id {WORKER_ID}",
+    )
+    session.show({"file": source.path.name, "users": source.users, "config": str(config)}, lambda: text)
+
+
 def _show(session: Session, result: BackupFile) -> None:
     plain: dict[str, Plain] = {
         "backup_id": result.id,
@@ -132,6 +171,7 @@ def _show(session: Session, result: BackupFile) -> None:
         "keys": result.keys,
         "skipped_tasks": result.skipped_tasks,
     }
+    plain["files"] = [*sorted(result.masters.header.files)]  # Only their names: they hold keys.
     session.show(to_plain(result.masters.header) | plain, lambda: facts(_summary(result)))
 
 

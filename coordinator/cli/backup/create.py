@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import BinaryIO
@@ -43,9 +43,10 @@ def back_up_cluster(
     recipients: Sequence[Recipient] = (),
     *,
     masters_only: bool = False,
+    files: Mapping[str, bytes] | None = None,
     report: Report = ignore_progress,
 ) -> BackupFile:
-    """Back up a running cluster. The backup contains every write acknowledged before this call.
+    """Back up a running cluster. The backup contains every write acknowledged before this call, and `files`.
 
     Raises:
         CoordinatorError: The masters or a shard are unavailable. An existing file at `path` is unchanged.
@@ -57,7 +58,11 @@ def back_up_cluster(
         raise CoordinatorError(f"{path} was not written: {error}") from None
     if masters_only:
         return write_backup(path, lambda file: file.write(masters), recipients)
-    shards = decode_backup(masters, str(path)).state.shards.values()
+    decoded = decode_backup(masters, str(path))
+    if files:
+        decoded.header.files.update(files)
+        masters = encode_backup(decoded.header, decoded.state)
+    shards = decoded.state.shards.values()
     # Shards that have never served hold no data, and may have no worker to ask.
     empty = {shard.lo: shard.hi for shard in shards if not shard.is_initialized and not shard.restoring_from}
 

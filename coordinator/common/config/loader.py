@@ -147,6 +147,7 @@ def shared_digest(config: ClusterConfig) -> str:
     shared = dataclasses.replace(
         config,
         data_directory="",
+        backup=dataclasses.replace(config.backup, url=""),
         alerts=config.alerts.without_secrets(),
         masters=tuple(MasterSettings(master.id, "", "", "") for master in config.masters),
         discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),

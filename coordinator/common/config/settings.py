@@ -32,6 +32,7 @@ from coordinator.common.model.options import (
     TableName,
     matches,
 )
+from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.cron.settings import CronSettings
 from coordinator.features.monitoring.alerts.settings import AlertSettings
@@ -381,6 +382,7 @@ class ClusterConfig:
     moves: MoveSettings = field(default_factory=MoveSettings)
     state: StateSettings = field(default_factory=StateSettings)
     blobs: BlobSettings = field(default_factory=BlobSettings)
+    backup: BackupSettings = field(default_factory=BackupSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     alerts: AlertSettings = field(default_factory=AlertSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)

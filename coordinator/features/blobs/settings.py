@@ -6,8 +6,9 @@ from typing import Annotated
 from coordinator.common.model.options import DAY_S, Range, matches
 
 _OPTION = r"(endpoint=https?://[\w.:\[\]-]+|region=[\w-]+)"
+S3_URL_PATTERN = rf"s3://([\w.~%+=-]+:[\w.~%+=-]+@)?[a-z0-9][a-z0-9.-]+(/[\w.-]+)*/?(\?{_OPTION}(&{_OPTION})?)?"
 BUCKET_URL = matches(
-    rf"embedded|s3://([\w.~%+=-]+:[\w.~%+=-]+@)?[a-z0-9][a-z0-9.-]+(/[\w.-]+)*/?(\?{_OPTION}(&{_OPTION})?)?",
+    f"embedded|{S3_URL_PATTERN}",
     'is not a blob store; use "embedded" or s3://KEY:SECRET@BUCKET/PREFIX?endpoint=URL&region=NAME with a '
     "percent-encoded secret",
 )

@@ -7,6 +7,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from coordinator.api.v1.backup_pb2 import ListBackupsRequest
+from coordinator.api.v1.backup_pb2_grpc import BackupServiceStub
 from coordinator.api.v1.state_pb2 import DescribeUserRequest
 from coordinator.api.v1.task_pb2 import ListTasksRequest
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
@@ -132,6 +134,17 @@ class AsyncUsersClient(Namespace):
         _check_user(user)
         return await find_remains(self._connection, user)
 
+    async def backups(self, user: str) -> list[str]:
+        """Return the names of the scheduled backups from before a user's last erasure, oldest first.
+
+        Args:
+            user: The user's id.
+        """
+        _check_user(user)
+        erased_ms = (await read_generation(self._connection, user)).number
+        found = await self._masters.call(lambda link: link.stub(BackupServiceStub).ListBackups, ListBackupsRequest())
+        return [backup.name for backup in found.backups if backup.taken_unix_ms <= erased_ms]
+
 
 class UsersClient(BlockingNamespace[AsyncUsersClient]):
     """The blocking form of `AsyncUsersClient`."""
@@ -143,6 +156,7 @@ class UsersClient(BlockingNamespace[AsyncUsersClient]):
     import_ = blocking(AsyncUsersClient.import_)
     erase = blocking(AsyncUsersClient.erase)
     remains = blocking(AsyncUsersClient.remains)
+    backups = blocking(AsyncUsersClient.backups)
 
 
 def _check_user(user: str) -> None:

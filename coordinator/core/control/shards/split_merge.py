@@ -152,8 +152,8 @@ class SplitMergeControl:
         shard = self._state.shards.get(shard_id)
         if shard is None:
             return
-        users, size_bytes = self._users(shard) or 0, self._bytes(shard)
-        is_large = users > self._settings.users_max or (users > 1 and size_bytes > SPLIT_BYTES)
+        count, size_bytes = self._users(shard) or 0, self._bytes(shard)
+        is_large = count > self._settings.users_max or (count > 1 and size_bytes > SPLIT_BYTES)
         if is_large and size_bytes <= SPLIT_BYTES_MAX:
             self._large.add(shard_id)
         else:

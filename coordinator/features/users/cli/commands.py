@@ -13,6 +13,7 @@ from coordinator.common.console.formatting import money, size
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.table import facts
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.features.users.client import UsersClient
 from coordinator.features.users.model import Contents, UserSummary
@@ -57,7 +58,13 @@ def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text:
     if remains:
         lines = ["the erased data may still be in these files; `clusterctl users show` tells when it is gone:"]
         lines += [f"  {escape(place)}" for place in remains]
-    session.show(plain | {"remains": remains}, lambda: join_lines(text, *lines))
+    try:
+        backups = client.backups(user)
+    except CoordinatorError as error:
+        backups = [f"unknown ({error})"]
+    lines.append(f"scheduled backups that may hold it until they are deleted: {', '.join(backups) or 'none'}")
+    lines.append("exports and manual backups from before the erasure keep it too")
+    session.show(plain | {"remains": remains, "backups": backups}, lambda: join_lines(text, *lines))
 
 
 @click.group(cls=Group)

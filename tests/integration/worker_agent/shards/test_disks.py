@@ -18,6 +18,7 @@ from coordinator.cli.main import cli
 from coordinator.client import ErasureIncomplete, Overloaded
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
+from coordinator.common.runtime.files import read_if_exists
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
@@ -38,8 +39,9 @@ def clusterctl(cluster: LocalCluster, *arguments: str) -> str:
 
 def files_with(cluster: LocalCluster, *texts: bytes) -> set[str]:
     """Search every file of the cluster, including the masters' and the daemons' logs."""
-    paths = [path for path in cluster.directory.rglob("*") if path.is_file()]
-    return {str(path.relative_to(cluster.directory)) for path in paths for text in texts if text in path.read_bytes()}
+    paths = [Path(parent, name) for parent, _, names in os.walk(cluster.directory) for name in names]
+    contents = ((path, read_if_exists(path) or b"") for path in paths if path.is_file())
+    return {str(path.relative_to(cluster.directory)) for path, content in contents for text in texts if text in content}
 
 
 def store_everything(cluster: LocalCluster, user: str) -> tuple[bytes, ...]:
@@ -101,7 +103,7 @@ def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path
     with ExitStack() as stack:
         disks = [tmp_path / "data" / worker for worker in full]
         for disk in disks:
-            stack.enter_context(small_disk(disk, 160 << 20))
+            stack.enter_context(small_disk(disk, 96 << 20))
         cluster = stack.enter_context(app_cluster(tmp_path, APP))
         client, hasty = cluster.client(), cluster.client(timeout_s=2.0)
         epochs = [shard.epoch for shard in client.shards.list().shards]
@@ -123,26 +125,26 @@ def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
-    return replace(config, placement=replace(config.placement, shards=1, replicas=1))
+    return replace(
+        config, placement=replace(config.placement, shards=1, replicas=1), blobs=replace(config.blobs, grace_s=2.0)
+    )
 
 
-def test_a_shard_is_split_by_size_and_deleted_values_return_their_space(tmp_path: Path) -> None:
+def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(tmp_path: Path) -> None:
     """Two splits leave a large user alone, and `status` names that user once the shard is oversized."""
     with Cluster(tmp_path, masters=1, workers=1, change=one_shard) as cluster:
         cluster.start()
         cluster.wait_ready()
-        client, value = cluster.client(), os.urandom(1 << 20)
+        client = cluster.client()
         users = sorted(map("user-{}".format, range(5)), key=key_hash)
         for user in users:
             client.state.put(user, "small", b"value")
-        for number in range(130):
-            client.state.put(large := users[2], f"k{number}", value)
+        client.blobs.put(large := users[2], "first", os.urandom(130 << 20))
         wait_until(lambda: len({client.users.show(user).shard_id for user in users}) == 3, "the large user is alone")
-        for number in range(130, 260):
-            client.state.put(large, f"k{number}", value)
+        client.blobs.put(large, "second", os.urandom(130 << 20))
         wait_until(lambda: f"of user {large!r}: one user cannot" in " ".join(client.status().problems), "status tells")
-        for number in range(260):
-            client.state.delete(large, f"k{number}")
+        for name in ("first", "second"):
+            client.blobs.delete(large, name)
         shards = tmp_path / "data" / "w1" / "shards"
         wait_until(lambda: sum(path.stat().st_size for path in shards.iterdir()) < 40 << 20, "the files have shrunk")
         assert all(client.state.get(user, "small") for user in users)

@@ -1,0 +1,59 @@
+"""Take one scheduled backup, and delete the oldest. The leader runs this module (features/backups/server.py).
+
+The arguments are the master's id and the file's name. The master's configuration comes on standard input.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from pathlib import Path
+
+from coordinator.cli.backup.create import back_up_cluster
+from coordinator.cli.backup.encryption import parse_recipient
+from coordinator.client import ClusterClient
+from coordinator.common.config.loader import CONFIG_NAME, parse
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.files import remove_tree
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import daemon_credentials
+from coordinator.features.backups.location import Location
+
+FREE_BYTES_MIN = 1 << 30
+"""A backup gives up before it leaves less than this, or a quarter of a small disk, at which workers refuse writes."""
+
+
+def take_backup(config_text: bytes, master_id: str, name: str) -> None:
+    """Write, verify and store a backup with the CA's files and the configuration. Raises CoordinatorError, OSError."""
+    config = parse(config_text.decode(), CONFIG_NAME)
+    location, recipients = Location(config.backup.url), [parse_recipient(key) for key in config.backup.recipients]
+    files = {path.name: path.read_bytes() for path in Path(config.security.directory).glob("authority*")}
+    remove_tree(scratch := Path(config.data_directory, master_id, "backup"))
+    directory = location.directory or scratch
+    directory.mkdir(exist_ok=True)  # Not its parents: they may be a mount that is missing.
+    for leftover in directory.glob(f".{config.name}-{'[0-9]' * 8}T*.tmp"):
+        leftover.unlink()
+
+    def check_space(progress: str) -> None:
+        if (usage := shutil.disk_usage(directory)).free < min(FREE_BYTES_MIN, usage.total // 4):
+            raise CoordinatorError(f"the disk of {directory} is nearly full; add space, or lower backup.keep")
+
+    masters = [master.grpc_address for master in config.masters]
+    try:
+        with ClusterClient(masters, credentials=daemon_credentials(config, Role.MASTER, master_id)) as client:
+            files[CONFIG_NAME] = config_text
+            back_up_cluster(client, directory / name, recipients, files=files, report=check_space)
+        if location.directory is None:
+            location.upload(directory / name)
+    finally:
+        remove_tree(scratch)
+    others = [backup for backup in location.backups(config.name) if backup.name != name]
+    for backup in others[::-1][config.backup.keep - 1 :]:
+        location.delete(backup.name)
+
+
+if __name__ == "__main__":
+    try:
+        take_backup(sys.stdin.buffer.read(), *sys.argv[1:])
+    except (CoordinatorError, OSError) as error:
+        sys.exit(" ".join(str(error).split()))

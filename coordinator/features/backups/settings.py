@@ -1,0 +1,36 @@
+"""The [backup] section of cluster.toml."""
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.options import DAY_S, Range, matches
+from coordinator.features.blobs.settings import S3_URL_PATTERN
+
+LOCATION = matches(
+    rf"|(/|\\\\|[A-Za-z]:[/\\]).*|{S3_URL_PATTERN}",
+    "is not a place for backups; use an absolute path, or s3://KEY:SECRET@BUCKET/PREFIX?endpoint=URL&region=NAME",
+)
+PUBLIC_KEY = matches(
+    r"age1[0-9a-z]{58}|ssh-(ed25519|rsa) .+", 'has an invalid key; use "age1...", "ssh-ed25519 ..." or "ssh-rsa ..."'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSettings:
+    """Scheduled backups, which the leader takes. They include the CA's key and the configuration."""
+
+    url: Annotated[str, LOCATION] = field(default="", repr=False)
+    """An absolute directory that all masters share, or a bucket in the form of `blobs.url`; empty for no backups."""
+    recipients: Annotated[tuple[str, ...], PUBLIC_KEY] = field(default=(), repr=False)
+    """The age or SSH public keys to encrypt to. Keep the private keys off the cluster's machines."""
+    interval_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0
+    """Time between backups, and so the most that a restore can lose."""
+    keep: Annotated[int, Range(1, 10_000)] = 7
+    """Backups to keep. Older ones are deleted after each successful backup."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Refuse unencrypted backups."""
+        if self.url and not self.recipients:
+            report.reject((*path, "url"), "needs backup.recipients, because a backup holds the cluster's keys")

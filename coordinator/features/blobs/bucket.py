@@ -1,0 +1,43 @@
+"""Connect to the S3-compatible bucket that a URL names."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from coordinator.common.model.extras import requires_extra
+
+if TYPE_CHECKING:
+    from obstore.store import S3Store
+
+
+def secrets_of(url: str) -> list[str]:
+    """Return the key and the secret in a URL, if it has them."""
+    parts = urlsplit(url)
+    return [unquote(each) for each in (parts.username, parts.password) if each]
+
+
+def open_bucket(url: str, option: str, timeout_s: float, retries_max: int = 0) -> S3Store:
+    """Return a client, without connecting yet. Raises ConfigError, which names `option`."""
+    with requires_extra("s3", option):
+        from obstore.store import S3Store
+
+    parts = urlsplit(url)
+    options = dict(parse_qsl(parts.query))
+    options.update(zip(("access_key_id", "secret_access_key"), secrets_of(url), strict=False))
+    return S3Store(
+        parts.hostname,
+        prefix=parts.path.strip("/") or None,
+        config=options,  # type: ignore[arg-type]  # The pattern of the option allows only known keys.
+        client_options={"allow_http": True, "timeout": timedelta(seconds=timeout_s)},
+        retry_config={"max_retries": retries_max},
+    )
+
+
+def describe_failure(error: Exception, url: str) -> str:
+    """Describe an error without secrets. A server's answer can quote the key and the signed request."""
+    detail = str(error).partition("\n")[0].partition("<")[0]
+    for secret in secrets_of(url):
+        detail = detail.replace(secret, "***")
+    return f"{type(error).__name__}: {detail}"

@@ -1,0 +1,128 @@
+"""The leader takes backups by itself, and one command restores the newest onto an empty machine."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pyrage
+import pytest
+from click.testing import CliRunner, Result
+
+from coordinator.cli.main import cli
+from coordinator.client import ClusterClient
+from coordinator.common.config.loader import load, parse
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model import SystemClock
+from coordinator.common.model.errors import ConfigError
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.backups.location import Location
+from coordinator.features.backups.settings import BackupSettings
+from tests.support.cluster import Cluster
+from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
+from tests.support.servers.programs import require_program
+from tests.support.servers.s3 import SEAWEEDFS, running_s3
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.full
+
+KEY = pyrage.x25519.Identity.generate()
+PHOTO = os.urandom(17 << 20)
+
+
+def clusterctl(*arguments: object) -> Result:
+    return CliRunner().invoke(cli, list(map(str, arguments)))
+
+
+def backing_up(directory: Path, url: str, masters: int = 1, workers: int = 1) -> Cluster:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            backup=BackupSettings(url, (str(KEY.to_public()),), interval_s=4.0, keep=2),
+            placement=replace(config.placement, shards=4, replicas=workers),
+            state=replace(config.state, min_in_sync=workers),
+            monitoring=replace(config.monitoring, interval_s=1.0),
+        )
+
+    return Cluster(directory, masters=masters, workers=workers, change=change)
+
+
+def wait_for_backup(url: str) -> str:
+    """Wait for a backup that begins after this call."""
+    now_ms = SystemClock().wall_ms()
+    return wait_until(lambda: [b.name for b in Location(url).backups() if b.taken_unix_ms > now_ms], "a backup")[0]
+
+
+def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
+    """The old operator's certificate works on the new cluster, which has the data and can be written to."""
+    (key := tmp_path / "key").write_text(str(pyrage.x25519.Identity.generate()))
+    command = "backup", "recover", url, (new := tmp_path / "new"), "--identity", key
+    assert "cannot be decrypted" in clusterctl(*command).output
+    key.write_text(str(KEY))
+    assert Location(url).backups()[-1].name in (output := clusterctl(*command).output), output
+    assert "never overwrites" in clusterctl(*command).output
+    with Cluster(new, existing=load(new / "cluster.toml")) as cluster:
+        assert cluster.config.backup == old.config.backup
+        cluster.start()
+        cluster.wait_ready()
+        with ClusterClient([cluster.config.masters[0].grpc_address], credentials=old.credentials()) as client:
+            assert client.blobs.get("ann", "photo") == PHOTO
+            client.state.put("ann", "key", b"new")
+
+
+def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
+    """A failure shows in the status and the metrics, an erasure names the backups, and old ones are deleted."""
+    url = str(tmp_path / "mount" / "backups")
+    with backing_up(tmp_path / "old", url, masters=3, workers=2) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client = cluster.client()
+        client.blobs.put("ann", "photo", PHOTO)
+        wait_until(lambda: any("backup failed" in each and url in each for each in client.status().problems), "told")
+        wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
+        (tmp_path / "mount").mkdir()
+        first = wait_for_backup(url)
+        assert first in clusterctl("--config", cluster.config_path, "users", "erase", "bob").output
+        cluster.kill(cluster.wait_leader())
+        wait_until(lambda: not client.users.backups("bob"), "the backups from before the erasure are deleted")
+        wait_until(lambda: client.metrics.current()[""].get("backup_age"), "the new leader knows their age")
+    *older, newest = (Path(url, backup.name) for backup in Location(url).backups())
+    assert len(older) in (1, 2)
+    assert b"PRIVATE KEY" not in newest.read_bytes()
+    check_recovery(cluster, url, tmp_path)
+    shown = clusterctl("backup", "verify", newest, "--identity", tmp_path / "key", "-o", "json").output
+    assert "authority.key" in shown
+    assert len(shown) < 1_000
+
+
+def test_backups_go_to_a_bucket(tmp_path: Path) -> None:
+    """A wrong secret is reported, and shown nowhere."""
+    with running_s3(require_program(SEAWEEDFS), tmp_path / "s3") as s3:
+        with backing_up(tmp_path / "old", s3.url) as cluster:
+            cluster.start()
+            cluster.wait_ready()
+            cluster.client().blobs.put("ann", "photo", PHOTO)
+            first = wait_for_backup(s3.url)
+            wait_until(lambda: f"blobs/{first}" not in s3.objects(), "the first is deleted")
+        assert PASSWORD not in cluster.process("m1").log.read_text()
+        check_recovery(cluster, s3.url, tmp_path)
+        failed = clusterctl("backup", "recover", s3.url.replace(ENCODED_PASSWORD, "wrong-secret"), tmp_path / "other")
+        assert "cannot list backups" in failed.output
+        assert "wrong-secret" not in failed.output
+
+
+@pytest.mark.parametrize(
+    ("section", "problem"),
+    [
+        ('url = "/backups"', "needs backup.recipients"),
+        ('url = "backups"', "use an absolute path"),
+        (f'recipients = ["{KEY}"]', "has an invalid key"),
+    ],
+    ids=["unencrypted", "relative", "private key"],
+)
+def test_bad_settings_are_refused(section: str, problem: str) -> None:
+    """A private key that was pasted by mistake is not repeated."""
+    with pytest.raises(ConfigError, match=problem) as caught:
+        parse(f"[backup]\n{section}\n", "cluster.toml")
+    assert str(KEY) not in str(caught.value)
