@@ -191,19 +191,8 @@ def remove_files(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         replace_file(path, old_path)
         sync_directory(path.parent)
-    for suffix in (
-        "wal",
-        "shm",
-        "log",
-        "again",
-        "new",
-        "new-journal",
-        "new-wal",
-        "new-shm",
-        "new-mark",
-        "purged",
-        "old",
-    ):
+    temporary = ("again", "new", "new-journal", "new-wal", "new-shm", "new-mark", "purged")
+    for suffix in ("wal", "shm", "log", *temporary, "old"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
 

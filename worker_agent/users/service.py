@@ -86,6 +86,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         self, request: user_pb2.ListUserRemainsRequest, context: Context
     ) -> user_pb2.ListUserRemainsResponse:
         _check(request.user, request.generation)
+        # This worker may have missed the erasure. Newer entries go too, which costs only misses.
+        await erase_entries(self._sdk, request.user, is_disk_only=True)
         return user_pb2.ListUserRemainsResponse(places=await self._disk.find_remains(request.user, request.generation))
 
     async def ExportUser(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.

@@ -76,7 +76,7 @@ class UserServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListUserRemains(self, request, context):
-        """Names the files of a shard worker that may still hold what a user stored before an erasure.
+        """Names the files of a worker that may still hold what a user stored before an erasure.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

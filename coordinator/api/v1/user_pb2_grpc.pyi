@@ -38,7 +38,7 @@ class UserServiceStub:
     EraseUserCache: _grpc.UnaryUnaryMultiCallable[_user_pb2.EraseUserCacheRequest, _user_pb2.EraseUserCacheResponse]
     """Deletes a user's private cache entries, browser contexts and rows in set-aside copies. Call every worker, including stateless ones."""
     ListUserRemains: _grpc.UnaryUnaryMultiCallable[_user_pb2.ListUserRemainsRequest, _user_pb2.ListUserRemainsResponse]
-    """Names the files of a shard worker that may still hold what a user stored before an erasure."""
+    """Names the files of a worker that may still hold what a user stored before an erasure."""
     ExportUser: _grpc.UnaryStreamMultiCallable[_user_pb2.ExportUserRequest, _user_pb2.ExportUserResponse]
     """Streams a snapshot of a user's values, logs, schedules and blob names from the user's primary."""
 
@@ -52,7 +52,7 @@ class UserServiceAsyncStub(UserServiceStub):
     EraseUserCache: _aio.UnaryUnaryMultiCallable[_user_pb2.EraseUserCacheRequest, _user_pb2.EraseUserCacheResponse]  # type: ignore[assignment]
     """Deletes a user's private cache entries, browser contexts and rows in set-aside copies. Call every worker, including stateless ones."""
     ListUserRemains: _aio.UnaryUnaryMultiCallable[_user_pb2.ListUserRemainsRequest, _user_pb2.ListUserRemainsResponse]  # type: ignore[assignment]
-    """Names the files of a shard worker that may still hold what a user stored before an erasure."""
+    """Names the files of a worker that may still hold what a user stored before an erasure."""
     ExportUser: _aio.UnaryStreamMultiCallable[_user_pb2.ExportUserRequest, _user_pb2.ExportUserResponse]  # type: ignore[assignment]
     """Streams a snapshot of a user's values, logs, schedules and blob names from the user's primary."""
 
@@ -81,7 +81,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.ListUserRemainsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_user_pb2.ListUserRemainsResponse, _abc.Awaitable[_user_pb2.ListUserRemainsResponse]]:
-        """Names the files of a shard worker that may still hold what a user stored before an erasure."""
+        """Names the files of a worker that may still hold what a user stored before an erasure."""
 
     @_abc_1.abstractmethod
     def ExportUser(

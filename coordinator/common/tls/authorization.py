@@ -75,6 +75,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
 _SERVED_BY_INSTANCES = (
     "/coordinator.api.v1.DaemonAccessService/",
     "/coordinator.api.v1.UserService/EraseUserCache",
+    "/coordinator.api.v1.UserService/ListUserRemains",
     "/grpc.",
 )
 _AUDITED = ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp", "EraseUser", "ExportUser")

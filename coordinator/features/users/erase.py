@@ -89,7 +89,7 @@ async def find_remains(connection: Connection, user: str) -> list[str]:
             RefusalReason.PRECONDITION, f"user {user!r} has not been erased, or not to the end; erase the user"
         )
     request = user_pb2.ListUserRemainsRequest(user=user, generation=generation.number)
-    answers = await _call_workers(connection, "ListUserRemains", request, asks_instances=False)
+    answers = await _call_workers(connection, "ListUserRemains", request)
     return [
         f"worker {node_id}: {place}"
         for node_id, answer in answers.items()
@@ -99,14 +99,12 @@ async def find_remains(connection: Connection, user: str) -> list[str]:
 
 async def _erase_caches(connection: Connection, user: str, generation: int, problems: dict[str, str]) -> None:
     request = user_pb2.EraseUserCacheRequest(user=user, generation=generation)
-    for node_id, answer in (await _call_workers(connection, "EraseUserCache", request, asks_instances=True)).items():
+    for node_id, answer in (await _call_workers(connection, "EraseUserCache", request)).items():
         if isinstance(answer, CoordinatorError):
             problems[f"the cache of worker {node_id}"] = str(answer)
 
 
-async def _call_workers(
-    connection: Connection, method: str, request: object, *, asks_instances: bool
-) -> dict[str, Any]:
+async def _call_workers(connection: Connection, method: str, request: object) -> dict[str, Any]:
     """Return each worker's response or error."""
 
     async def call(node: types_pb2.Node) -> Any:
@@ -123,9 +121,7 @@ async def _call_workers(
     views = (await connection.masters.call(lambda link: link.cluster.ListNodes, cluster_pb2.ListNodesRequest())).nodes
     # An instance that has left is gone with its disk. A shard worker keeps its directory until it is removed.
     nodes = [
-        each.node
-        for each in views
-        if not each.node.is_stateless or (asks_instances and each.node.state != types_pb2.NODE_STATE_LEFT)
+        each.node for each in views if not (each.node.is_stateless and each.node.state == types_pb2.NODE_STATE_LEFT)
     ]
     return dict(zip((node.id for node in nodes), await asyncio.gather(*map(call, nodes)), strict=True))
 

@@ -28,13 +28,13 @@ def disk_path(settings: SdkSettings) -> Path:
     return Path(settings.directory, "cache", "entries.db")
 
 
-def _open_stores(settings: SdkSettings) -> dict[str, Store]:
+def _open_stores(settings: SdkSettings, is_disk_only: bool) -> dict[str, Store]:
     options, stores = settings.cache, dict[str, Store]()
     for name, store, url in (
         ("redis", RedisStore, options.redis_url),
         ("postgres", PostgresStore, options.postgres_url),
     ):
-        if url:
+        if url and not is_disk_only:
             with suppress(ConfigError):  # A worker without the library has not used the tier.
                 stores[name] = store(url)
     if disk_path(settings).exists():
@@ -42,9 +42,9 @@ def _open_stores(settings: SdkSettings) -> dict[str, Store]:
     return stores
 
 
-async def erase_entries(settings: SdkSettings, user: str) -> None:
+async def erase_entries(settings: SdkSettings, user: str, *, is_disk_only: bool = False) -> None:
     """Delete a user's entries from the lower tiers that this worker uses. Raises BackendUnavailable."""
-    stores, problems = await asyncio.to_thread(_open_stores, settings), []  # The libraries are slow to import.
+    stores, problems = await asyncio.to_thread(_open_stores, settings, is_disk_only), []  # Imports are slow.
 
     async def erase(name: str, store: Store) -> None:
         try:

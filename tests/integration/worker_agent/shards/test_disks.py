@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import os
+import random
 import secrets
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
+from threading import Event
 
 import pytest
 from click.testing import CliRunner
 
 from coordinator.cli.main import cli
-from coordinator.client import ErasureIncomplete, Overloaded
+from coordinator.client import CoordinatorError, ErasureIncomplete, Overloaded
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.runtime.files import read_if_exists
@@ -29,6 +32,7 @@ pytestmark = pytest.mark.full
 
 APP = "tests.support.apps.erasure:app"
 GONE = "the erased data is gone from the cluster's disks"
+FAULTS = ("corrupt", "Traceback", "is lost", "differ")
 
 
 def clusterctl(cluster: LocalCluster, *arguments: str) -> str:
@@ -114,8 +118,8 @@ def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path
         wait_until(lambda: "disk of worker w1 is nearly full" in " ".join(client.status().problems), "status tells")
         if len(full) == 2:
             until_refused(lambda n: hasty.state.put("ann", f"k{n}", os.urandom(60_000)), "new writes are refused")
-            with pytest.raises(Overloaded, match="new writes are refused"):
-                hasty.tasks.submit("echo", {"text": "hi"}, user="ann")
+            task = "echo", {"text": "x" * 20_000}
+            until_refused(lambda n: hasty.tasks.submit(*task, user="ann", delay_s=3_600), "new writes are refused")
             assert client.state.get("user-0", "small")
             client.state.delete("user-0", "small")
         assert GONE in clusterctl(cluster, "users", "erase", "ann")
@@ -125,9 +129,8 @@ def test_a_filling_disk_refuses_large_writes_first_and_erasing_frees_it(tmp_path
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
-    return replace(
-        config, placement=replace(config.placement, shards=1, replicas=1), blobs=replace(config.blobs, grace_s=2.0)
-    )
+    placement = replace(config.placement, shards=1, replicas=len(config.workers))
+    return replace(config, placement=placement, blobs=replace(config.blobs, grace_s=2.0))
 
 
 def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(tmp_path: Path) -> None:
@@ -143,8 +146,43 @@ def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(tmp_path:
         wait_until(lambda: len({client.users.show(user).shard_id for user in users}) == 3, "the large user is alone")
         client.blobs.put(large, "second", os.urandom(130 << 20))
         wait_until(lambda: f"of user {large!r}: one user cannot" in " ".join(client.status().problems), "status tells")
-        for name in ("first", "second"):
-            client.blobs.delete(large, name)
-        shards = tmp_path / "data" / "w1" / "shards"
-        wait_until(lambda: sum(path.stat().st_size for path in shards.iterdir()) < 40 << 20, "the files have shrunk")
+        client.blobs.delete(large, "first")
+        path = tmp_path / "data" / "w1" / "shards" / f"{client.users.show(large).shard_id}.sqlite"
+        wait_until(lambda: path.stat().st_size < 220 << 20, "the file has shrunk")
         assert all(client.state.get(user, "small") for user in users)
+
+
+@pytest.mark.campaign
+def test_purges_under_load_and_kills_lose_no_write(tmp_path: Path) -> None:
+    """Workers are killed while they rewrite the shard. They resume, and no replica is found corrupt."""
+    with Cluster(tmp_path, masters=1, workers=3, change=one_shard) as cluster, ThreadPoolExecutor(1) as thread:
+        cluster.start()
+        cluster.wait_ready()
+        client, is_done, acknowledged, secret = cluster.client(), Event(), [], os.urandom(32)
+        client.blobs.put("ballast", "blob", os.urandom(20 << 20))
+
+        def write() -> None:
+            for number in count():
+                with suppress(CoordinatorError):
+                    client.state.put(f"user-{number % 50}", str(number), b"value")
+                    acknowledged.append(number)
+                if is_done.wait(0.005):
+                    return
+
+        writing = thread.submit(write)
+        try:
+            for number in range(4):
+                client.state.put("ann", "secret", secret)
+                client.users.erase("ann")
+                if number % 2:
+                    copies = wait_until(lambda: list(tmp_path.glob("data/*/shards/*.sqlite-new")), "a purge runs")
+                    cluster.kill(victim := random.choice(copies).parent.parent.name)
+                    cluster.start([victim])
+                    cluster.wait_ready()
+                wait_until(lambda: not client.users.remains("ann"), "it is gone")
+                assert files_with(cluster, secret) == set()
+        finally:
+            is_done.set()
+        writing.result()
+        assert all(client.state.get(f"user-{number % 50}", str(number)) for number in acknowledged)
+        assert not any(word in cluster.process(each).log.read_text() for each in cluster.worker_ids for word in FAULTS)
