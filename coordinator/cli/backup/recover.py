@@ -19,7 +19,6 @@ from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, remove_tree, write_durably
-from coordinator.common.tls.certificates import ca_files
 from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored_id, restored_state, restored_term
 from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
 from coordinator.dev.local_cluster import LocalCluster, make_config
@@ -73,9 +72,8 @@ def _write_master(backup: BackupFile, directory: Path, options: RestoreOptions) 
         state=replace(old.state, min_in_sync=1),
     )
     make_private_directory(certificates := directory / config.security.directory)
-    if ca_files(certificates)[1].name in files:  # Otherwise the master did not have the key, and a new CA is made.
-        for name, content in files.items():
-            write_durably(certificates / Path(name).name, content)
+    for name, content in files.items():
+        write_durably(certificates / Path(name).name, content)
     cluster_id = restored_id(backup.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     state = restored_state(backup.masters, cluster_id, options)
     state = replace(state, settings=replace(state.settings, replicas=1))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 from coordinator.cli.backup.create import back_up_cluster
@@ -15,10 +16,11 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, parse
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import remove_tree
-from coordinator.common.tls.certificates import Role
-from coordinator.common.tls.credentials import daemon_credentials
+from coordinator.common.tls.certificates import Identity, Role, issue
+from coordinator.common.tls.credentials import PLAINTEXT, client_credentials
 from coordinator.features.backups.location import Location
 
+CERTIFICATE_DAYS = 2
 FREE_BYTES_MIN = 1 << 30
 """A backup gives up before it leaves less than this, or a quarter of a small disk, at which workers refuse writes."""
 
@@ -40,7 +42,10 @@ def take_backup(config_text: bytes, master_id: str, name: str) -> None:
 
     masters = [master.grpc_address for master in config.masters]
     try:
-        with ClusterClient(masters, credentials=daemon_credentials(config, Role.MASTER, master_id)) as client:
+        if config.security.mode != PLAINTEXT:  # A master's own certificate cannot read user state.
+            identity = Identity(config.name, Role.OPERATOR, "scheduled-backup")
+            issue(Path(config.security.directory), identity, datetime.now(UTC), CERTIFICATE_DAYS, to=scratch)
+        with ClusterClient(masters, credentials=client_credentials(config, directory=scratch)) as client:
             files[CONFIG_NAME] = config_text
             back_up_cluster(client, directory / name, recipients, files=files, report=check_space)
         if location.directory is None:

@@ -156,7 +156,7 @@ class SecuritySettings:
     certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
     directory: Annotated[str, DIRECTORY] = "certificates"
     """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
-    CA key, authority.key, only to renew certificates and accept join tokens. Workers never need it."""
+    CA key, authority.key, to renew certificates, accept join tokens and take backups. Workers never need it."""
 
 
 STATELESS_SLOWDOWN_MAX = 4.0

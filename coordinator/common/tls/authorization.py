@@ -60,7 +60,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _STATE + "Execute": _STATE_OPERATIONS,
     _STATE + "Pipeline": _STATE_OPERATIONS,
     _STATE + "ListUsers": STATE_CONTENTS,
-    _STATE + "ExportUsers": OPERATORS,  # The leader takes the scheduled backups.
+    _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
     _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
     # Each call in a batch is authorized separately.
     "/coordinator.api.v1.BatchService/CallBatch": EVERYBODY,

@@ -20,6 +20,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.backups.location import Location
 from coordinator.features.backups.settings import BackupSettings
 from tests.support.cluster import Cluster
+from tests.support.samples import block
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
 from tests.support.servers.programs import require_program
 from tests.support.servers.s3 import SEAWEEDFS, running_s3
@@ -57,7 +58,9 @@ def wait_for_backup(url: str) -> str:
 def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
     """The old operator's certificate works on the new cluster, which has the data and can be written to."""
     (key := tmp_path / "key").write_text(str(pyrage.x25519.Identity.generate()))
-    command = "backup", "recover", url, (new := tmp_path / "new"), "--identity", key
+    new = tmp_path / "new"
+    places = {"/mnt/backups/fleet": url, "~/fleet": new, "backup.key": key}
+    command = [places.get(word, word) for word in block("operate/recovery.md", "On a schedule").split()[1:]]
     assert "cannot be decrypted" in clusterctl(*command).output
     key.write_text(str(KEY))
     assert Location(url).backups()[-1].name in (output := clusterctl(*command).output), output

@@ -16,6 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from coordinator.api.v1 import (
     access_pb2,
     alert_pb2,
+    backup_pb2,
     blob_pb2,
     bottleneck_pb2,
     catalog_pb2,
@@ -198,6 +199,7 @@ def services() -> list[ServiceDescriptor]:
         access_pb2,
         keys_pb2,
         link_pb2,
+        backup_pb2,
         blob_pb2,
         user_pb2,
         bottleneck_pb2,
