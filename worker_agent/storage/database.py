@@ -13,7 +13,8 @@ so they are reapplied from the durable log records.
 
 **Checkpoints.** SQLite syncs the WAL before writing to the database, the database before reusing the WAL, and the new
 WAL header before its first frame. All three hold at FULL and NORMAL and none at OFF, so a live store never uses OFF.
-`Writer` runs the checkpoints itself, because automatic ones hide their errors.
+`Writer` runs the checkpoints itself, because automatic ones hide their errors. On macOS, `fullfsync` makes all of
+these syncs flush the drive's cache.
 
 **Failures.** After a failed fsync the disk contents are unknown: the kernel drops the dirty pages and the next fsync
 reports success. The writer then rejects all transactions until the store is reopened (reopen.py). A full disk raises
@@ -44,6 +45,7 @@ from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.storage.codec import size_proof, to_stored, user_hash
 from worker_agent.storage.files import corruption_error, sidecar_path
 from worker_agent.storage.interface import LogRecord, StoreFull
+from worker_agent.storage.space import require_space
 
 FORMAT_VERSION = 1
 FREE_BYTES_MIN = 1 << 20
@@ -58,6 +60,11 @@ BULK_RECORD_BYTES = 128 << 10
 """Batching saves nothing for a record of this size, and the shard's small writes wait for the batch."""
 BULK_WEIGHT = 4
 """The pages of such records count this many times towards a checkpoint, which keeps it short."""
+
+SHRINK_PAGES = 1_024
+"""Pages that one step returns to the file system. The shard's writes wait for it."""
+READERS_WAIT_MS = 50
+"""How long emptying the WAL waits for readers. Only an export reads for longer."""
 
 FLUSH_CHECKPOINT_PAGES = 256
 """Flushes are rare and large, so a long WAL would save them few writes. It would only take space in every store."""
@@ -83,6 +90,8 @@ CREATE TABLE log(
     sequence INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, time_ms INTEGER NOT NULL, payload BLOB NOT NULL,
     crc INTEGER NOT NULL);
 """
+UNPURGED_SCHEMA = "CREATE TABLE IF NOT EXISTS unpurged(user BLOB PRIMARY KEY, sequence INTEGER NOT NULL) WITHOUT ROWID;"
+"""The users who were erased since the file was last rewritten. An empty name stands for any user."""
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT} if hasattr(errno, "EDQUOT") else {errno.ENOSPC}
@@ -177,6 +186,12 @@ def renew_log_token(connection: sqlite3.Connection) -> int:
     return token
 
 
+def count_free_bytes(connection: sqlite3.Connection) -> int:
+    """Return the size of the database's unused pages."""
+    pages: int = connection.execute("PRAGMA freelist_count").fetchone()[0]
+    return pages << 12
+
+
 class translate_errors:
     """Translate SQLite and decoding errors to CorruptData, StoreFull or OSError. Programming errors pass through."""
 
@@ -228,9 +243,10 @@ def check_free_space(path: Path) -> None:
 def has_space_for_copy(path: Path) -> bool:
     """Return whether the disk has space for a second copy of the store, as a split or merge requires."""
     try:
-        return shutil.disk_usage(path.parent).free > path.stat().st_size + FREE_BYTES_MIN
-    except OSError:
+        require_space(path, path.stat().st_size)
+    except (OSError, StoreFull):
         return False
+    return True
 
 
 def _is_disk_full(path: Path) -> bool:
@@ -259,7 +275,7 @@ def connect_writer(path: Path) -> sqlite3.Connection:
     )
     try:
         connection.executescript(
-            "PRAGMA wal_autocheckpoint=0; PRAGMA secure_delete=OFF;"
+            "PRAGMA wal_autocheckpoint=0; PRAGMA secure_delete=OFF; PRAGMA fullfsync=ON;"
             "PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA temp_store=MEMORY; PRAGMA cache_size=-8192"
         )
         if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
@@ -282,7 +298,8 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
         f"{new_path.absolute().as_uri()}?mode=rwc", uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        connection.executescript(f"PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; BEGIN; {SCHEMA} COMMIT")
+        connection.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; PRAGMA auto_vacuum=INCREMENTAL")
+        connection.executescript(f"BEGIN; {SCHEMA} {UNPURGED_SCHEMA} COMMIT")
         renew_log_token(connection)
         write_meta(connection, meta)
     except BaseException:
@@ -333,11 +350,17 @@ class Writer:
     @contextmanager
     def transaction(self, *, is_durable: bool, pages: int | None = None) -> Iterator[sqlite3.Connection]:
         """Run an atomic transaction. `pages` estimates the pages that it changes; the default is one per row."""
+        with self.writing():
+            yield from self._run(is_durable, pages)
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Translate the errors of a block, and remember a failed fsync."""
         if self._failure is not None:
             raise SyncFailed(*self._failure.args)
         try:
             with translate_errors(self._path):
-                yield from self._run(is_durable, pages)
+                yield
         except SyncFailed as error:
             self._failure = error
             raise
@@ -381,6 +404,21 @@ class Writer:
             self._failure = error
         except (StoreFull, OSError):
             pass  # The WAL is intact, and the next checkpoint retries.
+
+    def shrink(self) -> None:
+        """Return some free pages to the file system. This needs next to no space."""
+        self.empty_wal()  # While an export reads, the moved pages would only pile up in the WAL.
+        with self.writing():
+            self.connection.executescript(f"PRAGMA incremental_vacuum({SHRINK_PAGES})")
+        self.empty_wal()
+
+    def empty_wal(self) -> None:
+        """Checkpoint everything and truncate the WAL. Raises OSError if a reader still needs it."""
+        with self.writing():
+            self.connection.executescript(f"PRAGMA busy_timeout={READERS_WAIT_MS}")
+            if self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
+                raise OSError(errno.EBUSY, "a backup or an export is reading it", str(self._path))
+        self._pages = 0
 
     def close(self, *, checkpoints: bool = True) -> None:
         """Close the connection, with a final checkpoint unless `checkpoints` is False or an fsync has failed."""

@@ -6,6 +6,7 @@
     7.sqlite-mark   the high-water mark; locked while the store is open
     7.sqlite-log    a link to a commit log with records that the database lacks (commit_loop.py); rare
     7.sqlite-new    a database under construction; disposable
+    7.sqlite-purged a link to the database that a purge replaces (purge.py); disposable
     7.sqlite-again  a WAL copy under construction (reopen.py); disposable
 
 **The high-water mark.** SQLite replays the WAL up to the first invalid frame and silently drops the rest. That is right
@@ -32,7 +33,7 @@ from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
 from coordinator.common.model.errors import CorruptData, DefiniteError
-from coordinator.common.runtime.files import replace_file, sync_directory, write_durably
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, write_durably
 from coordinator.common.runtime.lock import lock_file
 
 ADVICE = "the replica will be rebuilt from another copy"
@@ -134,7 +135,7 @@ class MarkFile:
         self._file.seek(0)
         self._file.write(_with_checksum(_CONTENT.pack(_MAGIC, *mark)))
         if sync:
-            os.fsync(self._file.fileno())
+            sync_file(self._file.fileno())
 
     def write_mapped(self, mark: Mark) -> None:
         """Overwrite the mark through the mapping."""
@@ -172,7 +173,7 @@ def publish(new_path: Path, path: Path) -> None:
     """Durably rename a finished database into place. It must be closed and have no WAL. Raises OSError."""
     descriptor = os.open(new_path, os.O_RDWR | getattr(os, "O_BINARY", 0))
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
     # Remove the leftovers of an earlier store, or SQLite would replay its WAL into the new database.
@@ -190,7 +191,8 @@ def remove_files(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         replace_file(path, old_path)
         sync_directory(path.parent)
-    for suffix in ("wal", "shm", "log", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
+    temporary = ("again", "new", "new-journal", "new-wal", "new-shm", "new-mark", "purged")
+    for suffix in ("wal", "shm", "log", *temporary, "old"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
 

@@ -22,7 +22,7 @@ Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 
 from __future__ import annotations
 
-import os
+import errno
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -30,18 +30,23 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.runtime.files import sync_directory
+from coordinator.common.model.keys import GENERATION_KEY
+from coordinator.common.runtime.files import replace_file, sync_directory, sync_file
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.commit_log import Entry, read_entries, select_replay
 from worker_agent.storage.database import (
     FORMAT_VERSION,
+    UNPURGED_SCHEMA,
     Meta,
+    SyncFailed,
     Writer,
     check_free_space,
     connect_reader,
     connect_writer,
+    count_free_bytes,
     finalize_database,
     make_database,
     new_meta,
@@ -54,8 +59,9 @@ from worker_agent.storage.files import Mark, MarkFile, corruption_error, publish
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
 from worker_agent.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.storage.reader import StoreReader
-from worker_agent.storage.rows import Tables
+from worker_agent.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, find_median
 from worker_agent.storage.scan import scrub
+from worker_agent.storage.space import require_space
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +174,12 @@ class ShardStore:
         self._meta = read_meta(connection, self.path)
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
-        self._median: tuple[int, int] | None = None
+        self._median: tuple[int, str] | None = None
+        connection.execute(UNPURGED_SCHEMA)
+        self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
+        """Whether the files may hold bytes of erased users."""
+        self.free_bytes = count_free_bytes(connection)
+        """What `shrink` could return to the file system."""
         applied = self._meta.applied
         self._first, self._last, self._log_bytes = log_bounds(connection, self.path, applied)
         self._last_epoch = self._meta.applied_epoch
@@ -200,7 +211,7 @@ class ShardStore:
             # The previous process may have died between a commit and its sync. That commit now counts as durable.
             with sidecar_path(self.path, "wal").open("ab") as wal:
                 if wal.tell():
-                    os.fsync(wal.fileno())
+                    sync_file(wal.fileno())
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         mark = self._mark_file.read()
@@ -247,18 +258,13 @@ class ShardStore:
 
     def stats(self) -> StoreStats:
         """Return size statistics. Only the median needs a query, and it is cached until the rows change."""
-        meta, median = self._meta, 0
-        if meta.users >= 2:
-            if self._median is None:
-                with translate_errors(self.path):
-                    query = "SELECT hash FROM users ORDER BY hash LIMIT 1 OFFSET ?"
-                    found = self._writer.connection.execute(query, (meta.users // 2,)).fetchone()
-                if found is None:
-                    raise corruption_error(self.path, f"the users table has fewer than the expected {meta.users} rows")
-                self._median = (meta.applied, from_stored(found[0]))
-            median = self._median[1]
-        log_records_held = self._last + 1 - self._first
-        return StoreStats(meta.users, meta.rows, meta.bytes, median, log_records_held, meta.requests)
+        meta = self._meta
+        if self._median is None:
+            with translate_errors(self.path):
+                self._median = find_median(self._writer.connection, self.path, meta) if meta.users else (0, "")
+        median, dominant_user = self._median
+        records = self._last + 1 - self._first
+        return StoreStats(meta.users, meta.rows, meta.bytes, median, records, meta.requests, dominant_user)
 
     def reader(self) -> StoreReader:
         """Return the shared reader, opening it on first use."""
@@ -335,7 +341,8 @@ class ShardStore:
         `keeps_log=False`. Most of them are then left out of the log, which halves the bytes written.
         """
         records = [record for record in records if record.sequence > self._last]
-        self._write(records, up_to, is_flush=True, skipped=0 if keeps_log else up_to - self._last - LOG_TAIL_RECORDS)
+        is_short = not (keeps_log or self.needs_purge)  # The copy that a purge makes catches up from the log too.
+        self._write(records, up_to, is_flush=True, skipped=up_to - self._last - LOG_TAIL_RECORDS if is_short else 0)
 
     def _write(
         self,
@@ -373,6 +380,7 @@ class ShardStore:
                     connection, first, meta.applied, log_bytes + sum(len(record.payload) for record in kept),
                     records_kept=self.settings.log_records_kept, bytes_kept=self.settings.log_bytes_kept,
                 )  # fmt: skip
+                self.free_bytes = count_free_bytes(connection)
         self._meta, self._first, self._log_bytes, self.log_token, self._median = meta, first, log_bytes, token, None
         if records:
             self._last, self._last_epoch, self._logged = records[-1].sequence, records[-1].epoch, (0, 0)
@@ -425,6 +433,7 @@ class ShardStore:
         tables.expire_requests(settings.remembered_ms, settings.requests_kept, REQUESTS_EXPIRED_MAX + len(records))
         tables.drop_tombstones()
         write_meta(connection, tables.meta)
+        self.needs_purge |= tables.has_erased
         return tables.meta
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
@@ -437,6 +446,9 @@ class ShardStore:
         with self._writer.transaction(is_durable=True) as connection:
             for table in ("entries", "users", "requests", "log"):
                 connection.execute(f"DELETE FROM {table}")
+            if self._last:  # This replica may have missed an erasure.
+                Tables(connection, self.path, meta, keeps_tombstones=True).note_erasure(b"", 0)
+                self.needs_purge = True
             write_meta(connection, meta)
             token = renew_log_token(connection)
         self._meta, self._median, self._log_bytes, self.log_token = meta, None, 0, token
@@ -448,6 +460,7 @@ class ShardStore:
         meta = self._meta
         if meta.is_complete or chunk.cursor != meta.copy_cursor:
             raise ValueError(f"{self.path}: a chunk from {chunk.cursor!r} cannot follow {meta.copy_cursor!r}")
+        require_space(self.path, len(chunk.rows))
         with open_chunk(self._writer.connection, chunk, meta) as bounds:
             # The rows of a chunk lie together: about as many pages as their bytes need, and those of their users.
             pages = len(chunk.rows) // 2_048 + chunk.count // 20 + 4
@@ -480,6 +493,99 @@ class ShardStore:
         check_free_space(self.path)
         with self._writer.transaction(is_durable=True) as connection:
             write_meta(connection, self._meta)
+
+    # Deleted data
+
+    def shrink(self) -> bool:
+        """Return some free pages to the file system, and whether more remain."""
+        self._writer.shrink()
+        with translate_errors(self.path):
+            free_bytes = count_free_bytes(self._writer.connection)
+        self.free_bytes = free_bytes if free_bytes < self.free_bytes else 0  # Without progress, do not try for ever.
+        self.release_memory()
+        return self.free_bytes > 0
+
+    def begin_purge(self) -> int:
+        """Delete the log through the latest erasure, and return its sequence. No copy may need the tombstones."""
+        for _ in range(0, self._meta.tombstones, TOMBSTONES_DROPPED_MAX):
+            self.apply(self._meta.applied, keeps_tombstones=False)
+        with self._writer.transaction(is_durable=False) as connection:
+            sequence: int = connection.execute("SELECT coalesce(max(sequence), 0) FROM unpurged").fetchone()[0]
+            delete_through(connection, sequence)
+            first, _, log_bytes = log_bounds(connection, self.path, self._meta.applied)
+            self.free_bytes = count_free_bytes(connection)
+        self._first, self._log_bytes = first, log_bytes
+        return sequence
+
+    def catch_up(self, copy: ShardStore) -> None:
+        """Bring an earlier copy of this store to its position, and leave both durable without their WALs.
+
+        The reader must be open (see `Writer.release`).
+        """
+        start = copy._meta.applied
+        if not (self._meta.is_complete and copy._meta.is_complete and self._first <= start + 1 <= self._last + 1):
+            raise OSError(errno.EBUSY, "it is written faster than it can be rewritten", str(self.path))
+        copy.truncate(start)
+        with translate_errors(self.path):
+            records = list(log_records(self._writer.connection, self.path, start + 1))
+        copy._write(records, self._meta.applied, keeps_tombstones=self._meta.tombstones > 0)
+        copy.see_epoch(self._meta.epoch_seen)
+        if copy.digest() != self.digest():
+            raise OSError(errno.EBUSY, "it was replaced while it was being rewritten", str(self.path))
+        with copy._writer.transaction(is_durable=True) as connection:
+            copy.log_token = renew_log_token(connection)
+        for store in (copy, self):
+            store._writer.empty_wal()
+        self._writer.release()
+
+    def replace_with(self, copy: ShardStore) -> None:
+        """Put a closed copy from `catch_up` in place of the database. Call it on the reader's thread."""
+        with self._writer.writing():
+            try:
+                with self.reader().disconnected():
+                    replace_file(copy.path, self.path)
+                    self._meta, self._first, self._log_bytes = copy._meta, copy._first, copy._log_bytes
+                    self.log_token, self.free_bytes = copy.log_token, copy.free_bytes
+            except sqlite3.Error as error:  # The reader did not connect again, so the store must be reopened.
+                raise SyncFailed(errno.EIO, str(error)) from error
+        if self._is_compact:
+            self.make_compact()
+
+    def finish_purge(self, sequence: int) -> None:
+        """Make the replacement durable, and forget the erasures through `sequence`."""
+        with self._writer.writing():
+            try:
+                sync_directory(self.path.parent)
+            except OSError as error:  # Power loss could bring the old file back, so nothing may be written to the new.
+                raise SyncFailed(*error.args) from error
+        for leftover in ("purged", "again"):
+            sidecar_path(self.path, leftover).unlink(missing_ok=True)
+        with self._writer.transaction(is_durable=True) as connection:
+            connection.execute("DELETE FROM unpurged WHERE sequence <= ?", (sequence,))
+            self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
+        self.release_memory()
+
+    def has_erased(self, user: str, generation: int) -> bool:
+        """Return whether the store has applied the erasure that began a user's generation."""
+        with translate_errors(self.path), closing(StoreReader(self.path)) as reader:
+            row = UserGeneration.FromString(b"".join(item.value for item in reader.get(user, [GENERATION_KEY])))
+        return row.number >= generation and not row.is_erasing
+
+    def is_purged(self, user: str, generation: int) -> bool:
+        """Return whether the files hold nothing of a user from before a generation."""
+        with translate_errors(self.path):
+            query = "SELECT 1 FROM unpurged WHERE user IN (?, x'')"
+            is_noted = self._writer.connection.execute(query, (user.encode(),)).fetchone()
+        return not is_noted and self.has_erased(user, generation)
+
+    def erase(self, user: str, generation: int) -> None:
+        """Erase a user from a copy that will never follow a primary again. Purge it afterwards."""
+        self.apply(self._last, keeps_tombstones=False)  # A recovery from the copy would do the same.
+        with self._writer.transaction(is_durable=True) as connection:
+            tables = Tables(connection, self.path, self._meta, keeps_tombstones=False)
+            tables.erase(user, generation)
+            write_meta(connection, tables.meta)
+        self._meta, self._median = tables.meta, None
 
     # Memory
 

@@ -506,6 +506,7 @@ class NodeMetrics(_message.Message):
     DISK_READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     DISK_WRITE_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     UNWRITABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    DISK_LEVEL_FIELD_NUMBER: _builtins.int
     CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     HEALTH_REASONS_FIELD_NUMBER: _builtins.int
@@ -542,6 +543,8 @@ class NodeMetrics(_message.Message):
     """Bytes written per second to all disks."""
     unwritable_shards: _builtins.int
     """Number of shards that cannot be written because the disk is full or hung. They still serve reads."""
+    disk_level: _builtins.int
+    """1 if its disk has less free space than twice its reserve, 2 with less than its reserve, otherwise 0."""
     health: _builtins.str
     """The health verdict: starting, healthy, degraded or unhealthy."""
     certificate_expires_unix_ms: _builtins.int
@@ -598,6 +601,7 @@ class NodeMetrics(_message.Message):
         disk_read_bytes_per_s: _builtins.float = ...,
         disk_write_bytes_per_s: _builtins.float = ...,
         unwritable_shards: _builtins.int = ...,
+        disk_level: _builtins.int = ...,
         confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
         health: _builtins.str = ...,
         health_reasons: _abc.Iterable[_builtins.str] | None = ...,
@@ -615,7 +619,7 @@ class NodeMetrics(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -941,6 +945,7 @@ class ShardStats(_message.Message):
     USERS_NEAR_LIMIT_FIELD_NUMBER: _builtins.int
     FULLEST_USER_FIELD_NUMBER: _builtins.int
     FULLEST_USER_PERCENT_FIELD_NUMBER: _builtins.int
+    DOMINANT_USER_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -948,7 +953,7 @@ class ShardStats(_message.Message):
     bytes: _builtins.int
     """Bytes of keys and values."""
     median_hash: _builtins.int
-    """Median key hash of its users; 0 if there are fewer than two."""
+    """The key hash that halves its users, or its bytes if it has more than 128 MiB; 0 with fewer than two users."""
     last_sequence: _builtins.int
     """Sequence number of the last record."""
     copied_rows: _builtins.int
@@ -967,6 +972,8 @@ class ShardStats(_message.Message):
     """The one who is nearest."""
     fullest_user_percent: _builtins.int
     """How much of the limit that user has used."""
+    dominant_user: _builtins.str
+    """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
     def __init__(
         self,
         *,
@@ -982,10 +989,11 @@ class ShardStats(_message.Message):
         users_near_limit: _builtins.int = ...,
         fullest_user: _builtins.str = ...,
         fullest_user_percent: _builtins.int = ...,
+        dominant_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

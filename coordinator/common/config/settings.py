@@ -32,6 +32,7 @@ from coordinator.common.model.options import (
     TableName,
     matches,
 )
+from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.cron.settings import CronSettings
 from coordinator.features.monitoring.alerts.settings import AlertSettings
@@ -155,7 +156,7 @@ class SecuritySettings:
     certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
     directory: Annotated[str, DIRECTORY] = "certificates"
     """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
-    CA key, authority.key, only to renew certificates and accept join tokens. Workers never need it."""
+    CA key, authority.key, to renew certificates, accept join tokens and take backups. Workers never need it."""
 
 
 STATELESS_SLOWDOWN_MAX = 4.0
@@ -223,10 +224,10 @@ class PlacementSettings:
     move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
-    """Split a shard that has more users. Requests wait during a split or merge, so shards over 256 MiB are only changed
-    by `clusterctl shards split` and `merge`."""
+    """Split a shard that has more users, or more than 128 MiB. Requests wait during a split, so a shard that has
+    nevertheless passed 256 MiB is only split by `clusterctl shards split`."""
     merge_below_users: Annotated[int, Range(0, 500_000_000), Compare("at most", "users_max", 1 / 2)] = 400
-    """Merge two adjacent shards that together have fewer users; 0 disables merging."""
+    """Merge two adjacent shards that together have fewer users, and at most 64 MiB; 0 disables merging."""
     merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
     """How long two shards must stay that small before they merge."""
     splits_merges_max: Annotated[int, Range(1, 100)] = 1
@@ -381,6 +382,7 @@ class ClusterConfig:
     moves: MoveSettings = field(default_factory=MoveSettings)
     state: StateSettings = field(default_factory=StateSettings)
     blobs: BlobSettings = field(default_factory=BlobSettings)
+    backup: BackupSettings = field(default_factory=BackupSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     alerts: AlertSettings = field(default_factory=AlertSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)

@@ -7,6 +7,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from coordinator.api.v1.backup_pb2 import ListBackupsRequest
+from coordinator.api.v1.backup_pb2_grpc import BackupServiceStub
 from coordinator.api.v1.state_pb2 import DescribeUserRequest
 from coordinator.api.v1.task_pb2 import ListTasksRequest
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
@@ -21,7 +23,7 @@ from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.schedules.client import AsyncSchedulesClient
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
-from coordinator.features.users.erase import erase, read_generation, read_hidden
+from coordinator.features.users.erase import erase, find_remains, read_generation, read_hidden
 from coordinator.features.users.export import export
 from coordinator.features.users.load import load, verify
 from coordinator.features.users.model import IMPORT_KEY, Contents, UserSummary
@@ -120,6 +122,29 @@ class AsyncUsersClient(Namespace):
         _check_user(user)
         await erase(self._connection, user)
 
+    async def remains(self, user: str) -> list[str]:
+        """Describe the workers' files that may still hold bytes of an erased user. Empty once they are gone.
+
+        Args:
+            user: The user's id.
+
+        Raises:
+            Refused: The user has not been erased, or the erasure is unfinished.
+        """
+        _check_user(user)
+        return await find_remains(self._connection, user)
+
+    async def backups(self, user: str) -> list[str]:
+        """Return the names of the scheduled backups from before a user's last erasure, oldest first.
+
+        Args:
+            user: The user's id.
+        """
+        _check_user(user)
+        erased_ms = (await read_generation(self._connection, user)).number
+        found = await self._masters.call(lambda link: link.stub(BackupServiceStub).ListBackups, ListBackupsRequest())
+        return [backup.name for backup in found.backups if backup.taken_unix_ms <= erased_ms]
+
 
 class UsersClient(BlockingNamespace[AsyncUsersClient]):
     """The blocking form of `AsyncUsersClient`."""
@@ -130,6 +155,8 @@ class UsersClient(BlockingNamespace[AsyncUsersClient]):
     export = blocking(AsyncUsersClient.export)
     import_ = blocking(AsyncUsersClient.import_)
     erase = blocking(AsyncUsersClient.erase)
+    remains = blocking(AsyncUsersClient.remains)
+    backups = blocking(AsyncUsersClient.backups)
 
 
 def _check_user(user: str) -> None:
