@@ -46,7 +46,8 @@ KEYS_MIN = 1_000
     metavar="MODULE:APP",
     help="The app to run; its module may be in the current directory (default: worker.app, or an example agent).",
 )
-@click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 3, or as many as before).")
+@click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 1, or as many as before).")
+@click.option("--full", is_flag=True, help="In a new directory: three masters, three workers and fifteen example jobs.")
 @click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
 @click.option(
     "--dir",
@@ -71,6 +72,7 @@ def dev(
     session: Session,
     app: str | None,
     workers: int | None,
+    full: bool,
     consul: bool,
     directory: Path | None,
     is_demo: bool,
@@ -82,11 +84,11 @@ def dev(
     Shows what the app's handlers print, log and raise. Saving one of its Python files reloads it, and keeps all state
     and waiting tasks. After a broken edit, the old code goes on serving.
 
-    The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
-    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7351 (peer), 7401 (HTTP) and 7501 (gateway).
-    The dashboard uses port 7100, or another if that is taken.
+    It has one master and one worker. The next start in the same directory resumes with the same daemons and data.
+    Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
+    7401 (HTTP) and 7501 (gateway). The dashboard uses port 7100, or another if that is taken.
 
-    Fifteen example cron jobs submit the app's task `loop(name: str)`. If it has none, they only print a line.
+    With --full, the example cron jobs submit the app's task `loop(name: str)`. If it has none, they only print a line.
 
     \b
     Examples:
@@ -104,14 +106,14 @@ def dev(
     if keys and not is_check:
         raise click.UsageError("--keys requires --check")
     directory = directory.expanduser().absolute() if directory else None
-    for number in _stop_signals():
+    for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
         if is_check:
             return 0 if _run_check(directory, _read_keys(keys)) else 1
         if is_demo:
             directory, app, workers = directory or state_directory() / "demo", EXAMPLE_APP, workers or demo.WORKERS
-        _run_cluster(directory or quickstart_config().parent, app, workers, consul, is_demo)
+        _run_cluster(directory or quickstart_config().parent, app, workers, consul, is_demo, full)
     except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
@@ -119,40 +121,43 @@ def dev(
     return 0
 
 
-def _stop_signals() -> list[int]:
+def stop_signals() -> list[int]:
     """Return the signals that stop the cluster. SIGHUP stays ignored under nohup."""
     if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         return [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
     return [signal.SIGINT, signal.SIGTERM]
 
 
-def _stop(cluster: LocalCluster) -> None:
+def stop_cluster(cluster: LocalCluster, daemon_ids: Sequence[str] | None = None) -> None:
+    """Stop the daemons. Raises LocalError if one had to be killed, unless that would hide the error being raised."""
     # An interrupted shutdown would leave daemons behind that hold the ports.
-    for number in _stop_signals():
+    for number in stop_signals():
         signal.signal(number, signal.SIG_IGN)
-    if killed := cluster.stop():
-        raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see {cluster.directory / 'logs'}")
+    if (killed := cluster.stop(daemon_ids)) and sys.exception() is None:
+        raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see the logs")
 
 
-def _run_cluster(directory: Path, app: str | None, workers: int | None, use_consul: bool, is_demo: bool) -> None:
+def _run_cluster(
+    directory: Path, app: str | None, workers: int | None, use_consul: bool, is_demo: bool, is_full: bool
+) -> None:
     saved = quickstart.load_directory(directory)
-    count = workers or (len(saved.workers) if saved else 3)
+    count = workers or (len(saved.workers) if saved else 3 if is_full else 1)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
     consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None
     if consul:  # The daemons must use this agent, not the one that the shell is set up for.
         for name in [name for name in os.environ if name.startswith("CONSUL_")]:
             del os.environ[name]
-    config = quickstart.with_workers(saved or quickstart.default_config(), count)
+    config = quickstart.with_workers(saved or quickstart.default_config(is_full=is_full), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
     app = app or config.worker.app or EXAMPLE_APP
     tasks, cross_user_pools = inspect_app(app)
     config = quickstart.with_cross_user_instances(config, cross_user_pools)
     config = quickstart.with_loop_tasks(config, enabled=has_loop_task(tasks))
     config = demo.configure(config) if is_demo else config
-    quickstart.check_not_in_use(directory, config, worker_ids)
+    quickstart.check_not_in_use(directory, config, [*(master.id for master in config.masters), *worker_ids])
     if config != saved:
         quickstart.save_directory(directory, config)
-    echo(f"{'resuming' if saved else 'starting'} {len(config.masters)} masters and {count} workers in {directory}")
+    echo(f"{'resuming' if saved else 'starting'} {len(config.masters)} master(s) and {count} worker(s) in {directory}")
     config = load(directory / CONFIG_NAME)  # With environment overrides, as the daemons see it.
     with (
         consul or contextlib.nullcontext(),
@@ -180,7 +185,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
         except KeyboardInterrupt:
             echo(join_lines("", "stopping"))
         finally:
-            _stop(cluster)
+            stop_cluster(cluster)
     echo(f"stopped; the data remains in {directory}")
 
 
@@ -251,7 +256,7 @@ def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
             if result == "FAILED":
                 break
             passed += 1
-        _stop(cluster)
+        stop_cluster(cluster)
     echo(join_lines("", paragraph(f"settings changed for the check: {check.changed_settings(cluster.config)}")))
     echo(f"{passed} of {len(check.STEPS)} steps passed in {time.monotonic() - started_s:.0f} s")
     return passed == len(check.STEPS)

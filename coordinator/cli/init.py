@@ -18,7 +18,6 @@ from coordinator.common.config.addresses import check_address, is_loopback, join
 from coordinator.common.config.loader import load, render, validate
 from coordinator.common.config.settings import (
     ClusterConfig,
-    MasterSettings,
     PlacementSettings,
     StateSettings,
     WorkerSettings,
@@ -29,11 +28,10 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import OPERATOR, ensure, issue_worker
+from coordinator.dev.machine import MASTER_PORTS, master_at
 from coordinator.features.tasks.settings import TaskSettings
 
 REPLICAS = 3
-MASTER_PORTS = (7101, 7151, 7201)
-"""gRPC, Raft and HTTP."""
 RELEASE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
 """Leaves room for the suffixes that the chart and Kubernetes add to a 63-character name."""
 
@@ -180,16 +178,11 @@ def _production_config(name: str, hosts: tuple[str, ...], masters: int, app: str
         if check_address(address) or is_loopback(address):
             raise click.UsageError(f"other machines cannot connect to {host!r}; use a name or address without a port")
     if len(hosts) < masters or len(set(map(str.lower, hosts))) < len(hosts):
-        raise click.UsageError(f"name at least {masters} hosts, each once; for one machine, use `clusterctl dev`")
-
-    def master(number: int, host: str) -> MasterSettings:
-        # Listen everywhere: on the machine itself, its name may resolve to loopback.
-        interfaces = (host, "::" if ":" in host else "0.0.0.0")
-        return MasterSettings(f"m{number}", *(join_address(each, port) for each in interfaces for port in MASTER_PORTS))
+        raise click.UsageError(f"name at least {masters} hosts, each once; for one machine, use `clusterctl serve`")
 
     config = ClusterConfig(
         name=name,
-        masters=tuple(master(number, host) for number, host in enumerate(hosts[:masters], 1)),
+        masters=tuple(master_at(f"m{number}", host) for number, host in enumerate(hosts[:masters], 1)),
         placement=PlacementSettings(replicas=REPLICAS),
         state=StateSettings(min_in_sync=2),
         worker=WorkerSettings(app=app, stop_grace_s=30.0),

@@ -38,6 +38,9 @@ COMMANDS = (
     CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
     CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
+    CliCommand(
+        "serve", "coordinator.cli.serve:serve", "Run a durable cluster on this machine: one master and one worker."
+    ),
     CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
     *(command for feature in FEATURES for command in feature.commands),

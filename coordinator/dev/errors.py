@@ -6,7 +6,7 @@ from typing import IO, Any
 
 import click
 
-from coordinator.common.console.output import echo
+from coordinator.common.console.output import echo, multiline, safe
 
 
 class LocalError(click.ClickException):
@@ -16,4 +16,4 @@ class LocalError(click.ClickException):
     """
 
     def show(self, file: IO[Any] | None = None) -> None:
-        echo(f"error: {self.message}", file=file, err=True)
+        echo(multiline(f"error: {safe(self.message)}"), file=file, err=True)

@@ -14,12 +14,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client import ClusterClient
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
-from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    DiscoverySettings,
+    MasterSettings,
+    PlacementSettings,
+    WorkerSettings,
+)
+from coordinator.common.console.output import join_lines
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import write_durably
 from coordinator.dev.daemons import running_with
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
 
 MARKER_NAME = "quickstart.json"
@@ -35,8 +44,8 @@ _EXAMPLE_SCHEDULES = {
 }
 
 
-def default_config() -> ClusterConfig:
-    """Build the configuration of a new quickstart: three masters on fixed ports and the example jobs."""
+def default_config(*, is_full: bool) -> ClusterConfig:
+    """Build the configuration of a new quickstart on fixed ports: one master, or three and the example jobs."""
     masters = tuple(
         MasterSettings(
             id=f"m{number}",
@@ -46,7 +55,9 @@ def default_config() -> ClusterConfig:
         )
         for number in (1, 2, 3)
     )
-    return with_example_jobs(ClusterConfig(name="quickstart", masters=masters))
+    if is_full:
+        return with_example_jobs(ClusterConfig(name="quickstart", masters=masters))
+    return ClusterConfig(name="quickstart", masters=masters[:1], placement=PlacementSettings(replicas=1))
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
@@ -134,35 +145,34 @@ def load_directory(directory: Path) -> ClusterConfig | None:
     return parse(path.read_text(encoding="utf-8-sig", errors="replace"), str(path))
 
 
-def check_not_in_use(directory: Path, config: ClusterConfig, worker_ids: Sequence[str]) -> None:
-    """Raise LocalError if daemons already run from the directory or one of the ports is taken."""
+def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequence[str]) -> None:
+    """Raise LocalError if daemons already run from the directory or a port of these is taken."""
     if running := sorted(running_with(directory / CONFIG_NAME)):
         names = ", ".join(f"{name} (process {process})" for process, name in running)
         raise LocalError(
-            f"{directory} is in use by {names}; stop the quickstart that started them, "
+            f"{directory} is in use by {names}; stop the command or service that started them, "
             f"or run: kill {' '.join(str(process) for process, _ in running)}"
         )
-    for master in config.masters:
-        _check_ports(master.id, gRPC=master.grpc_address, peer=master.peer_address, HTTP=master.http_address)
-    for worker in config.workers:
-        if worker.id in worker_ids:
-            _check_ports(worker.id, gRPC=worker.grpc_address, HTTP=worker.http_address)
-            if worker.gateway_address:
-                _check_ports(worker.id, gateway=worker.gateway_address)
+    for daemon in (*config.masters, *config.workers):
+        if daemon.id in daemon_ids:
+            _check_ports(daemon)
 
 
-def _check_ports(daemon_id: str, **addresses: str) -> None:
-    for kind, address in addresses.items():
-        host, _, port = address.rpartition(":")
-        with socket.socket() as probe:
+def _check_ports(daemon: MasterSettings | WorkerSettings) -> None:
+    for kind in ("gRPC", "peer", "HTTP", "gateway"):
+        option = kind.lower()
+        if not (address := getattr(daemon, f"{option}_bind", "") or getattr(daemon, f"{option}_address", "")):
+            continue
+        host, port = split_address(address)
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             if os.name != "nt":  # Like the daemons, accept a port that only has connections in TIME_WAIT.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
-                probe.bind((host, int(port)))
+                probe.bind((host, port))
             except OSError as error:
                 raise LocalError(
-                    f"port in use: {address} ({kind} port of {daemon_id}): {error.strerror}; "
-                    "stop the process that uses it (another quickstart?)"
+                    f"port in use: {address} ({kind} port of {daemon.id}): {error.strerror}; "
+                    "stop the process that uses it (another `clusterctl dev` or `serve`?)"
                 ) from None
 
 
@@ -195,11 +205,16 @@ def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Seque
     def is_serving() -> bool:
         if exited := cluster.exited():
             raise LocalError(exited[0])
-        return (
-            active_workers(client) >= set(worker_ids)
-            and is_replicated(client, cluster.config.placement.replicas)
-            and not client.status().jobs_without_owner
-            and {each.id for each in client.tasks.catalog().instances.values() if each.is_alive} >= set(worker_ids)
-        )
+        running = {each.id for each in client.tasks.catalog().instances.values() if each.is_alive}
+        if missing := sorted(set(worker_ids) - (active_workers(client) & running)):
+            raise CoordinatorError(f"{', '.join(missing)} did not load the app and join")
+        if (status := client.status()).jobs_without_owner or not is_replicated(client, status.settings.replicas):
+            raise CoordinatorError("; ".join(status.problems) or "shards or jobs are not assigned")
+        return True
 
-    wait_until(is_serving, READY_TIMEOUT_S, f"the cluster is not ready; see {cluster.directory / 'logs'}")
+    try:
+        wait_until(is_serving, READY_TIMEOUT_S, "the cluster is not ready")
+    except WaitTimeout as error:
+        lines = (cluster.process(each).last_log_line() for each in (*cluster.master_ids, *worker_ids))
+        logs = f"the logs in {cluster.directory / 'logs'} end with:"
+        raise LocalError(join_lines(f"{error}; {logs}", *filter(None, lines))) from None

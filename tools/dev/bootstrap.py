@@ -39,7 +39,7 @@ def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
     """Translate the arguments of quickstart, node-join or node-leave into those of clusterctl."""
     if tool == "quickstart":
         keys = ["--keys", str(ROOT / "tools" / "data" / "words.txt.gz")] if "--check" in arguments else []
-        return ["dev", *keys, *arguments]
+        return ["dev", "--full", *keys, *arguments]
     parser = argparse.ArgumentParser(prog=f"tools/{tool}", add_help=False, allow_abbrev=False)
     global_options = ("--config", "--certificate-directory", "--as")
     for option in (*global_options, "--id", "--timeout"):

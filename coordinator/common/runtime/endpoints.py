@@ -52,7 +52,7 @@ def check_master(master: MasterSettings, masters: Sequence[MasterSettings]) -> N
 
 def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, Endpoint]:
     """Return the endpoints "grpc" and "http", and "gateway" and "peer" if it has them. Raises ConfigError."""
-    remote, endpoints, own_ip = _remote_addresses(masters, "grpc"), dict[str, Endpoint](), ""
+    remote, endpoints, ip_here = _remote_addresses(masters, "grpc"), dict[str, Endpoint](), ""
     kinds = ["gateway"] * bool(worker.app and worker.gateway_address) + ["peer"] * (not worker.stateless)
     for kind in ("grpc", "http", *kinds):
         address, bind = getattr(worker, f"{kind}_address"), getattr(worker, f"{kind}_bind")
@@ -64,11 +64,11 @@ def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) 
         if address == AUTOMATIC_ADDRESS and bind:
             address = bind
         if is_wildcard(address) or (address == AUTOMATIC_ADDRESS and not bind):
-            own_ip = own_ip or (_own_ip(remote) if remote else LOOPBACK)
+            ip_here = ip_here or (own_ip(remote) if remote else LOOPBACK)
             port = split_address(address)[1]
             if is_wildcard(address) and not bind:  # An HTTP listener accepts only its own IP version.
-                bind = join_address("::" if ":" in own_ip else "0.0.0.0", port)
-            address = join_address(own_ip, port)
+                bind = join_address("::" if ":" in ip_here else "0.0.0.0", port)
+            address = join_address(ip_here, port)
         elif remote and not bind and (problem := _loopback_name_problem(f"worker.{kind}", address)):
             raise ConfigError([problem])
         # The other ports may stay on loopback, for a local Consul agent or proxy.
@@ -96,7 +96,7 @@ def _remote_addresses(masters: Sequence[MasterSettings], kind: str) -> list[str]
     return [address for master in masters if not is_loopback(address := getattr(master, f"{kind}_address"))]
 
 
-def _own_ip(masters: Sequence[str]) -> str:
+def own_ip(masters: Sequence[str]) -> str:
     """Return the local IP address that routes to a master.
 
     Falls back to the default route, because the masters' names may not be in DNS yet, or may resolve to loopback here.
@@ -106,13 +106,13 @@ def _own_ip(masters: Sequence[str]) -> str:
             try:
                 with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as probe:
                     probe.connect((ip, split_address(address)[1]))  # For UDP this sends nothing.
-                    own_ip = str(probe.getsockname()[0])
+                    ip_here = str(probe.getsockname()[0])
             except OSError:
                 continue
-            if not is_loopback(join_address(own_ip, 0)):
+            if not is_loopback(join_address(ip_here, 0)):
                 route = f"the route to the master at {address}" if address in masters else "the default route"
-                _log.info("advertising %s, the source address of %s; see worker.grpc_address", own_ip, route)
-                return own_ip
+                _log.info("advertising %s, the source address of %s; see worker.grpc_address", ip_here, route)
+                return ip_here
     raise ConfigError(
         [
             f"cannot detect this machine's address: no network route to the masters at {', '.join(masters)}; "

@@ -92,6 +92,7 @@ nav:
           - calling/webhooks.md
   - Run:
       - Deploy:
+          - deploy/serve.md
           - deploy/machines.md
           - deploy/containers.md
           - deploy/windows.md

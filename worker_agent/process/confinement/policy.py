@@ -43,7 +43,7 @@ ROOT_SERVICE_SOCKETS = ("/run/dbus/system_bus_socket",)
 """Their servers start programs for this account, without confinement."""
 ROOT_PATHS = ("/proc",)
 """The settings of the kernel and of other processes. Other accounts write there to start Chromium's sandbox."""
-GENERATED_MARKERS = ("quickstart.json", "join.json", "worker.log")
+GENERATED_MARKERS = ("quickstart.json", "serve.json", "join.json", "worker.log")
 """Files that show that a directory was created for a daemon, and holds nothing else."""
 _DAEMON_COMMAND = re.compile(
     r"([^\0]*/)?python[^\0/]*(\0-\w+)*\0([^\0]*/)?(coordinator|worker-agent|worker_agent\.main)\0"

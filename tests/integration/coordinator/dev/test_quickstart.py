@@ -185,6 +185,33 @@ def test_import_failure_names_file_and_line(prepared: Path, tmp_path: Path, monk
     assert not (tmp_path / "new").exists()
 
 
+def test_only_the_quickstart_is_large() -> None:
+    """`clusterctl dev` has one master and no jobs, and tools/quickstart asks for three."""
+    small = default_config(is_full=False)
+    assert (len(small.masters), small.cron.jobs) == (1, ())
+    assert "--full" in clusterctl_arguments("quickstart", [])
+
+
+@pytest.mark.full
+def test_a_failed_start_names_its_cause(tmp_path: Path) -> None:
+    """A worker that hangs while it loads the app is named as the cause, although it must then be killed."""
+    (tmp_path / "stuck.py").write_text(
+        "import os, signal\nfrom worker_agent import App\napp = App()\n@app.task()\nasync def nothing(ctx): ...\n"
+        "if os.environ.get('CLUSTER__WORKER__APP') or os.path.exists('seen'):\n    signal.pause()\n"
+        "open('seen', 'w').close()\n"
+    )
+    save_directory(tmp_path / "dev", make_config(1, 1))
+    script = (
+        "from coordinator.cli.main import main; from coordinator.dev import local_cluster, quickstart;"
+        "quickstart.READY_TIMEOUT_S, local_cluster.STOP_TIMEOUT_S = 8, 0.5; main()"
+    )
+    command = [sys.executable, "-c", script, "dev", "--dir=dev", "--app=stuck:app"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert done.returncode == 1
+    assert "w1 did not load the app and join" in done.stderr
+    assert list(running_with(tmp_path / "dev" / "cluster.toml")) == []
+
+
 @pytest.mark.parametrize("history", ["a", "abb", "ba"])
 def test_check_rejects_lost_repeated_and_reordered_messages(history: str) -> None:
     """Any difference from the transcript fails the check."""
@@ -194,7 +221,7 @@ def test_check_rejects_lost_repeated_and_reordered_messages(history: str) -> Non
 
 def test_edited_loops_survive_a_change_of_app() -> None:
     """A loop that the user pointed at another task is not rewritten."""
-    config = default_config()
+    config = default_config(is_full=True)
     config = replace(config, cron=replace(config.cron, jobs=(replace(config.cron.jobs[0], task="mine"),)))
     assert with_loop_tasks(config, enabled=False) == with_loop_tasks(config, enabled=True) == config
 
@@ -246,13 +273,15 @@ def test_usage_errors_exit_with_status_2(tmp_path: Path) -> None:
 
 def test_packaged_jobs_match_the_example_configuration() -> None:
     """The installed package runs the same jobs as the cluster.toml in the repository."""
-    assert {job.task for job in default_config().cron.jobs} == {"loop"}
-    assert with_loop_tasks(default_config(), enabled=False).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+    assert {job.task for job in default_config(is_full=True).cron.jobs} == {"loop"}
+    assert (
+        with_loop_tasks(default_config(is_full=True), enabled=False).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+    )
 
 
 def test_saved_configuration_is_reloaded(tmp_path: Path) -> None:
     """A saved configuration loads unchanged, and more workers can be added to it."""
-    config = with_workers(default_config(), 2)
+    config = with_workers(default_config(is_full=True), 2)
     save_directory(tmp_path / "new", config)
     again = load_directory(tmp_path / "new")
     assert again == config

@@ -1,0 +1,117 @@
+"""The master and the worker that `clusterctl serve` runs on one machine.
+
+The directory holds `serve.json`, `cluster.toml`, `certificates/` and `data/`. The first names the two daemons and is
+written first, so that a directory with other files is never reused. `cluster.toml` is written last, so an interrupted
+setup is repeated.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from dataclasses import replace
+from pathlib import Path
+
+from coordinator.common.config.addresses import is_loopback, join_address
+from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings
+from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
+from coordinator.dev.daemons import Daemon, Process
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.settings import TaskSettings
+
+MARKER_NAME = "serve.json"
+MASTER_PORTS = (7101, 7151, 7201)
+"""gRPC, Raft and HTTP."""
+WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
+_HEADER = (
+    "# Read by `clusterctl serve`, which keeps your settings when it rewrites this file, but not your comments.\n\n"
+)
+
+
+class AttachedDaemon(Daemon):
+    """A daemon that logs to this process's output. Unlike a file, a terminal or the journal cannot fill the disk."""
+
+    def _spawn(self) -> Process:
+        return subprocess.Popen(self.command, stdin=subprocess.DEVNULL, start_new_session=True)
+
+
+class MachineCluster(LocalCluster):
+    """The daemons of a configuration that run on this machine."""
+
+    daemon_class = AttachedDaemon
+
+    def __init__(self, machine: Machine, config: ClusterConfig) -> None:
+        masters = (master_settings(config, machine.master_id),)
+        workers = (worker_settings(config, machine.worker_id),)
+        super().__init__(machine.directory, existing=replace(config, masters=masters, workers=workers))
+
+    def _stop_instances(self, timeout_s: float) -> None:
+        """Leave autoscaled instances running, as a master's restart does."""
+
+
+class Machine:
+    """The directory of one machine."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        """Read the daemons' ids, or derive them from `name` for a new directory. Raises LocalError or OSError."""
+        self.directory = directory
+        self.config_path = directory / CONFIG_NAME
+        marker = read_if_exists(directory / MARKER_NAME)
+        if marker is None and directory.exists() and any(path.name != "lost+found" for path in directory.iterdir()):
+            raise LocalError(f"{directory} is not empty and has no {MARKER_NAME}; choose another with --dir")
+        ids = json.loads(marker) if marker else {"master": f"m{name}", "worker": f"w{name}"}
+        self.master_id: str = ids["master"]
+        self.worker_id: str = ids["worker"]
+
+    def load(self) -> ClusterConfig | None:
+        """Return the saved configuration without environment overrides, or None before the setup is complete."""
+        content = read_if_exists(self.config_path)
+        return None if content is None else parse(content.decode("utf-8-sig", "replace"), str(self.config_path))
+
+    def create(self) -> None:
+        """Create the directory and record the daemons' ids."""
+        make_private_directory(self.directory)
+        ids = {"master": self.master_id, "worker": self.worker_id}
+        write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
+
+    def save(self, config: ClusterConfig) -> None:
+        """Replace the configuration."""
+        write_durably(self.config_path, (_HEADER + render(config)).encode())
+
+    def at_host(self, config: ClusterConfig, host: str) -> ClusterConfig:
+        """Add this machine's daemons to a configuration, or move them to another address. Raises ConfigError."""
+        worker = next((each for each in config.workers if each.id == self.worker_id), None)
+        worker = worker or replace(config.worker, id=self.worker_id, gateway_tls=True)
+        for kind, port in WORKER_PORTS.items():
+            addresses = {f"{kind}_address": join_address(host, port), f"{kind}_bind": _bind(host, port)}
+            worker = replace(worker, **addresses)  # type: ignore[arg-type]
+        masters = {each.id: each for each in (*config.masters, master_at(self.master_id, host))}
+        workers = {each.id: each for each in (*config.workers, worker)}
+        config = replace(config, masters=tuple(map(masters.__getitem__, sorted(masters))))
+        config = replace(config, workers=tuple(map(workers.__getitem__, sorted(workers))))
+        validate(config)
+        return config
+
+
+def new_cluster() -> ClusterConfig:
+    """Build the configuration of a new cluster, without its daemons."""
+    return ClusterConfig(name="fleet", tasks=TaskSettings.of_new_cluster(), placement=PlacementSettings(replicas=1))
+
+
+def with_app(config: ClusterConfig, app: str) -> ClusterConfig:
+    """Make every worker run this app."""
+    workers = tuple(replace(worker, app=app) for worker in config.workers)
+    return replace(config, worker=replace(config.worker, app=app), workers=workers)
+
+
+def master_at(master_id: str, host: str) -> MasterSettings:
+    """Return the settings of a master on the standard ports."""
+    addresses = (join_address(host, port) for port in MASTER_PORTS)
+    return MasterSettings(master_id, *addresses, *(_bind(host, port) for port in MASTER_PORTS))
+
+
+def _bind(host: str, port: int) -> str:
+    """Listen everywhere: on the machine itself, its name may resolve to loopback."""
+    return "" if is_loopback(join_address(host, port)) else join_address("::" if ":" in host else "0.0.0.0", port)

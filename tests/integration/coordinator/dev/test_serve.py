@@ -1,0 +1,83 @@
+"""`clusterctl serve` on one machine, with real processes."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.client import connect
+from coordinator.dev import service
+from coordinator.dev.errors import LocalError
+from tests.support.forking import run_clusterctl
+from tests.support.serving import APP, Served, loopback_hosts
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")]
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Served]:
+    served = Served(tmp_path / "one", *loopback_hosts(1))
+    yield served
+    served.kill()
+
+
+def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
+    """It needs TLS and its token, says that it has one copy, restarts a killed daemon, and resumes after a crash."""
+    machine.start("--app", APP, "--host", machine.host)
+    said = machine.wait_serving()
+    assert "ONE" in said
+    assert (machine.directory / "token").read_text() not in said
+    assert machine.chat("ann", "first", token="wrong")[0] == 401
+    assert machine.chat("ann", "first")[0] == 200
+    with connect(config=machine.config) as client:
+        assert not client.status().problems
+    again = run_clusterctl("serve", "--dir", machine.directory)
+    assert (again.returncode, "is in use by" in again.stderr) == (1, True)
+
+    before = machine.daemons()
+    assert set(before) == {"m1", "w1"}
+    os.kill(before["m1"], signal.SIGKILL)
+    wait_until(lambda: machine.daemons().get("m1", before["m1"]) != before["m1"], "m1 is restarted")
+    machine.kill()
+    machine.start()
+    machine.wait_serving()
+    assert machine.chat("ann", "second")[0] == 200
+    with connect(config=machine.config) as client:
+        history = str(client.state.tail("ann", "history", 10))
+    assert history.index("first") < history.index("second")
+    assert machine.stop() == 0
+    assert not machine.daemons()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [((), "needs --app"), (("--app", "no_such:app"), "no_such"), (("--app", APP, "--host", "a b"), "invalid host")],
+)
+def test_a_mistake_creates_nothing(tmp_path: Path, arguments: tuple[str, ...], expected: str) -> None:
+    """A missing app, a broken app and a bad host are reported before the directory exists."""
+    done = run_clusterctl("serve", "--dir", tmp_path / "new", *arguments)
+    assert done.returncode
+    assert expected in done.stderr
+    assert not (tmp_path / "new").exists()
+
+
+def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd accepts the unit for an awkward directory, and a failure to start it is an error."""
+    if not shutil.which("systemd-analyze"):
+        pytest.skip("needs systemd")
+    monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess, "call", lambda command: "restart" in command)
+        with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
+            service.install(tmp_path / "50% of $HOME")
+    done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
+    assert b"fleet.service" not in done.stderr
