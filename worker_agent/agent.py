@@ -216,6 +216,7 @@ class WorkerAgent:
         discovery = self._discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+        self._cluster.master_connections.learn(stored.assignment.masters if stored else ())
         self._links = Links(credentials, LINK_METHODS)
         stack.push_async_callback(self._links.close)
         self._cluster.worker_connections.reroute = self._links.channel
@@ -436,7 +437,7 @@ class WorkerAgent:
             assignment_path=self._assignment_path,
             metrics=self._on_heartbeat,
             reporter=self._reporter,
-            digests=masters.digests,
+            masters=masters,
             credentials=credentials,
         )
         return node

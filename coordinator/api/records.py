@@ -370,6 +370,10 @@ class Settings(Record, proto="types.Settings"):
     """Retention time of launches, in seconds. A job's latest launch is always retained."""
     copy_bytes_per_s: int = 0
     """Per-worker rate limit for sending shard copies; 0 means unlimited."""
+    replicas_max: int = 0
+    """If set, `replicas` and `min_in_sync` follow the number of workers, up to this many replicas."""
+    min_in_sync: int = 0
+    """In-sync replicas that a write needs. A worker's own `state.min_in_sync` applies if it is higher."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -904,6 +908,8 @@ class Master(Record, proto="cluster.Master"):
     """Calls per second that admission control recently rejected or dropped as expired."""
     stopped_unix_ms: int = 0
     """When an unreachable master announced a clean stop; 0 if it did not."""
+    is_standby: bool = False
+    """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -954,6 +960,12 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     """How many of the first problems are critical. The rest are warnings."""
     notes: Sequence[str] = field(default_factory=list)
     """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
+    master_failures_survived: int = 0
+    """How many more masters can fail at once without losing the quorum."""
+    worker_failures_survived: int = 0
+    """How many more workers can fail at once with every shard still accepting writes."""
+    copies_min: int = 0
+    """The fewest in-sync replicas of any shard."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1312,6 +1324,8 @@ class JoinTokenRecord(Record, proto="enrolment_types.JoinTokenRecord"):
     """It is rejected from this time on."""
     terms: WorkerTerms = field(default_factory=WorkerTerms._absent)
     """What it admits a worker as."""
+    admits_master: bool = False
+    """Whether the worker that it admits may fetch the CA's key, to start a master."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1762,6 +1776,8 @@ class ListShardsResponse(Record, proto="cluster.ListShardsResponse"):
     addresses: Mapping[str, str] = field(default_factory=dict)
     """Set if `with_addresses` was requested: host:port of the gRPC server of each worker that can hold shards, by
     id."""
+    masters: Sequence[str] = field(default_factory=list)
+    """Set if `with_addresses` was requested: the masters' gRPC addresses, unless they are the configured ones."""
 
 
 TaskState: TypeAlias = Literal[

@@ -30,7 +30,7 @@ COMMANDS = (
     CliCommand("state", "coordinator.cli.state:state", "Read and write user state."),
     CliCommand("events", "coordinator.cli.events:events", "Show or follow the event log."),
     CliCommand(
-        "masters", "coordinator.cli.masters:masters", "List masters, transfer leadership or replace a lost disk."
+        "masters", "coordinator.cli.masters:masters", "List, add, remove or replace masters, or transfer leadership."
     ),
     CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create or verify a backup."),
     CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),

@@ -8,11 +8,14 @@ import click
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
+from coordinator.common.config.loader import master_settings
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import NOTHING, age, size
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.clock import format_offset
+from coordinator.common.model.errors import InvalidRequest
 
 COLUMNS = (
     Column("MASTER"),
@@ -61,7 +64,7 @@ def clock_skew_text(master: records.Master) -> str:
 
 @click.group(cls=Group)
 def masters() -> None:
-    """List masters, transfer leadership or replace a lost disk."""
+    """List, add, remove or replace masters, or transfer leadership."""
 
 
 @masters.command("list")
@@ -96,6 +99,44 @@ def transfer(session: Session, master: str) -> None:
     """
     response = session.client(ClusterClient).masters.transfer(master)
     session.show(response, lambda: f"{response.leader_id} leads in term {response.term}")
+
+
+@masters.command("add")
+@click.argument("master")
+@pass_session
+def add(session: Session, master: str) -> None:
+    """Add MASTER, which the configuration describes, to a running cluster.
+
+    Give the configuration its table and `masters_changed = true`, run this command, and start it with an empty data
+    directory. It votes once it has caught up and there are three masters. `clusterctl serve --join` does all of this.
+
+    \b
+    Examples:
+      clusterctl --config new.toml masters add m4
+    """
+    new = master_settings(session.load_config() or ClusterConfig(), master)
+    session.client(ClusterClient).masters.add(new.id, new.grpc_address, new.peer_address, new.http_address)
+    session.show({}, lambda: f"{master} was added; it votes once it has caught up and there are three masters")
+
+
+@masters.command("remove")
+@click.argument("master")
+@pass_session
+def remove(session: Session, master: str) -> None:
+    """Remove MASTER, running or not, and revoke its certificate.
+
+    Refuses if the others would have no quorum. MASTER knows the CA's key, so unless you erase its disk, also run
+    `clusterctl certs rotate start`.
+
+    \b
+    Examples:
+      clusterctl masters remove m3
+    """
+    client = session.client(ClusterClient)
+    if master not in (known := [each.id for each in client.masters.list().masters]):
+        raise InvalidRequest(f"unknown master {master!r}; use one of {', '.join(known)}")
+    client.masters.remove(master)
+    session.show({}, lambda: f"{master} was removed")
 
 
 @masters.command("replace")

@@ -77,7 +77,8 @@ def settings_text(settings: records.Settings) -> str:
     """Format the rebalancing settings."""
     message = "paused: only repairs and drains start" if settings.rebalance_paused else "on"
     rate = f"{size(settings.copy_bytes_per_s)}/s per worker" if settings.copy_bytes_per_s else "not limited"
-    return f"rebalancing is {message}; each shard gets {settings.replicas} replicas; the copy rate is {rate}"
+    replicas = f"up to {settings.replicas_max}" if settings.replicas_max else settings.replicas
+    return f"rebalancing is {message}; each shard gets {replicas} replicas; the copy rate is {rate}"
 
 
 def left_to_move(client: ClusterClient) -> str | None:

@@ -52,6 +52,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),
         ("shards", shards),
+        ("survives", survival_text(response)),
         ("moves", moves),
         ("cron jobs", jobs),
         *([("tasks", _tasks_text(pools))] if pools else []),
@@ -59,6 +60,14 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
     ]
     parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
     return join_lines(*parts)
+
+
+def survival_text(response: records.GetStatusResponse) -> str:
+    """Say how many machines can fail at once, and how many copies the data has."""
+    masters, workers, copies = response.master_failures_survived, response.worker_failures_survived, response.copies_min
+    failures = {0: "no failure", 1: "1 failure"}.get(count := min(masters, workers), f"{count} failures")
+    data = "ONE copy, which is lost with its disk" if copies == 1 else f"{copies} copies"
+    return f"{failures} (masters: {masters}, workers: {workers}); data has {data}"
 
 
 def _tasks_text(pools: Sequence[PoolSummary]) -> str:

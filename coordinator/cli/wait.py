@@ -55,7 +55,8 @@ def wait(session: Session, wait_timeout: float) -> None:
 def find_pending(status: records.GetStatusResponse, nodes: Sequence[records.NodeView]) -> Iterator[str]:
     """Yield each reason not to stop another daemon yet."""
     for master in status.masters:
-        if master.role not in ("leader", "follower") or not master.leader_id:
+        needs_third = master.is_standby and len(status.masters) == 2
+        if (master.role not in ("leader", "follower") and not needs_third) or not master.leader_id:
             yield f"master {master.id} is not voting"
     workers = [view for view in nodes if not view.node.is_stateless and view.node.state != "left"]
     if not workers:

@@ -46,7 +46,7 @@ class Master(Protocol):
 
     @property
     def config(self) -> ClusterConfig:
-        """The configuration that the master started with."""
+        """The configuration that the master started with, but with the current masters."""
         ...
 
     @property
@@ -61,7 +61,7 @@ class Master(Protocol):
 
     @property
     def is_learner(self) -> bool:
-        """Whether this master waits to be given a vote."""
+        """Whether this master waits for an operator to give it a vote."""
         ...
 
     @property

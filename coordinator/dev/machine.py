@@ -97,7 +97,8 @@ class Machine:
 
 def new_cluster() -> ClusterConfig:
     """Build the configuration of a new cluster, without its daemons."""
-    return ClusterConfig(name="fleet", tasks=TaskSettings.of_new_cluster(), placement=PlacementSettings(replicas=1))
+    placement = PlacementSettings(replicas=3, replicas_follow_workers=True)
+    return ClusterConfig(name="fleet", tasks=TaskSettings.of_new_cluster(), placement=placement)
 
 
 def with_app(config: ClusterConfig, app: str) -> ClusterConfig:

@@ -57,7 +57,9 @@ def default_config(*, is_full: bool) -> ClusterConfig:
     )
     if is_full:
         return with_example_jobs(ClusterConfig(name="quickstart", masters=masters))
-    return ClusterConfig(name="quickstart", masters=masters[:1], placement=PlacementSettings(replicas=1))
+    return ClusterConfig(
+        name="quickstart", masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True)
+    )
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:

@@ -22,8 +22,8 @@ _log = logging.getLogger(__name__)
 
 async def raise_cluster_version(master: MasterContext, channels: MasterChannels) -> None:
     """Poll the other masters until the cluster is at this software's version. Runs on the leader."""
-    others = [other.id for other in master.config.masters if other.id != master.self_id]
     while master.raft.state.cluster_version < supported_version():
+        others = [other.id for other in master.config.masters if other.id != master.self_id]
         try:
             reports = await asyncio.gather(*map(channels.get_master, others))
             version = min([supported_version(), *(report.cluster_version_max for report in reports)])

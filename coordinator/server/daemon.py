@@ -24,12 +24,12 @@ from grpc_reflection.v1alpha import reflection
 from coordinator import __version__
 from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.common.config.addresses import split_address
-from coordinator.common.config.loader import master_settings
+from coordinator.common.config.loader import master_settings, with_masters
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
-from coordinator.common.model import Clock, SystemClock
+from coordinator.common.model import Clock, Members, SystemClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.background import BackgroundTasks
@@ -95,13 +95,15 @@ class Master:
             settings=config.raft,
             clock=self._clock,
             credentials=self._credentials,
+            masters_changed=config.masters_changed,
         )
+        self._members: Members = ()
         self._stopping = asyncio.Event()
         self._hub = SessionHub()
         self._admission = AdmissionControl(self_id)
         self._metrics = MasterMetrics(self_id, self._raft, self._hub)
-        self._channels = MasterChannels(config, self._credentials)
-        self._master = MasterContext(
+        self._channels = MasterChannels(lambda: self._master.config, self._credentials)
+        self._master: MasterContext = MasterContext(
             config=config,
             self_id=self_id,
             raft=self._raft,
@@ -116,6 +118,7 @@ class Master:
         access = self._master.shared(AccessService)
         self._guard = guard.Guard(config, self_id, self._credentials, fetch=access.GetAccessPolicy)
         self._raft.on_transition(lambda _: self._guard.on_state_change())
+        self._raft.on_transition(lambda transition: self._follow_members(transition.state.members))
         self._discovery = make_discovery(config)
         self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)
@@ -166,6 +169,7 @@ class Master:
             await self._http.start()
             await self._guard.start()
             await self._raft.start()
+            self._follow_members(self._raft.state.members)
             self._raft.fatal.add_done_callback(self._on_raft_fatal)
             await self._server.start()
             await self._discovery.start()
@@ -183,6 +187,10 @@ class Master:
             self._settings.peer_address,
             self._settings.http_address,
         )
+
+    def _follow_members(self, members: Members) -> None:
+        if members is not self._members and members:
+            self._members, self._master.config = members, with_masters(self._config, members, self._settings.id)
 
     def _make_server(self) -> aio.Server:
         """Create the gRPC server and bind its port, without starting it."""
@@ -245,7 +253,7 @@ class Master:
             _log.warning("master %s did not stop cleanly within %g s", self._settings.id, STOP_TIMEOUT_S)
 
     async def _transfer_leadership(self) -> None:
-        if not self._raft.is_leader or len(self._config.masters) == 1:
+        if not self._raft.is_leader or sum(each.is_voter for each in self._raft.members) == 1:
             return
         try:
             async with asyncio.timeout(TRANSFER_TIMEOUT_S):
@@ -311,7 +319,7 @@ class Master:
             leader_id=self._master.leader_id,
             is_stopping=self._stopping.is_set(),
             sessions=self._hub.count,
-            masters=len(self._config.masters),
+            masters=len(self._master.config.masters),
             discovery=self._config.discovery.backend,
         )
         host_stats = health_view.read_host_stats(Path(self._config.data_directory))

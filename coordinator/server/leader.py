@@ -33,10 +33,10 @@ from coordinator.core.control.batches import batches, results_of
 from coordinator.core.control.leader import LeaderControl
 from coordinator.core.machine.machine import refusal_if_disabled
 from coordinator.core.machine.state import NodeChanged, Transition
+from coordinator.core.raft.membership import MembershipChanges
 from coordinator.core.serving import server_parts
 from coordinator.features.tasks.usage import SharedUsage
 from coordinator.server.cluster_version import raise_cluster_version
-from coordinator.server.initial_voters import admit_initial_voters
 from coordinator.server.planner_process import PlannerProcess
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
 from coordinator.server.rpc.forward import MasterChannels
@@ -85,6 +85,7 @@ class LeaderDriver:
         self._discovery = discovery
         self._on_fatal = on_fatal
         self._usage = SharedUsage()
+        self.membership = MembershipChanges(master.raft)
         self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
         self.planning = PlannerProcess(master.config.placement, lambda: self.post(interface.PlanReady()))
         self.control: LeaderControl | None = None
@@ -136,8 +137,9 @@ class LeaderDriver:
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
         """Build a redirect to the last known leader."""
         leader_id = self._master.leader_id
-        addresses = {master.id: master.grpc_address for master in self._config.masters}
-        return session_pb2.Redirect(leader_id=leader_id, leader_address=addresses.get(leader_id, ""), reason=reason)
+        return session_pb2.Redirect(
+            leader_id=leader_id, leader_address=self._channels.address(leader_id), reason=reason
+        )
 
     async def redirect_unless_leading(self) -> session_pb2.Redirect | None:
         """Return a redirect, or None if this master accepts sessions.
@@ -190,7 +192,7 @@ class LeaderDriver:
         self._hub.attach(self.post, self._build_assignment)
         background = (
             self._watch_discovery(),
-            admit_initial_voters(self._master),
+            self.membership.run(),
             raise_cluster_version(self._master, self._channels),
             *(run(self._master) for part in server_parts() for run in part.leader_tasks),
         )

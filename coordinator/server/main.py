@@ -1,6 +1,6 @@
 """The `coordinator` command, which runs one master until it receives a signal.
 
-Exit status: 0 after a clean shutdown, 1 after a fatal error (printed to standard error), 2 for a usage error.
+Exit status: 0 after a clean shutdown or removal, 1 after a fatal error (on standard error), 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import click
 from coordinator import __version__
 from coordinator.common.config.loader import find_daemon_config, load, master_settings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError, MasterRemoved
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
@@ -77,6 +77,8 @@ def main(config_path: Path | None, master_id: str) -> None:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_run(config, master_id, partial(load, config_path)))
             _exit_process()
+    except MasterRemoved as removal:
+        _log.info("%s", removal)
     except (CoordinatorError, OSError) as error:
         fail("coordinator", str(error))
     except Exception as error:

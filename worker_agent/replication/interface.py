@@ -73,6 +73,8 @@ class ShardView:
     """ID of the backup that is being loaded; empty for a shard that is open to clients."""
     base_sequence: int = 0
     """Sequence number at which the shard's first stores start."""
+    min_in_sync: int = 0
+    """The cluster's minimum. This worker's own applies if it is higher."""
 
 
 # Events and actions

@@ -172,7 +172,7 @@ class AssignmentTracker:
         for entry in assignment.shards:
             shard = entry.shard
             known = before.get(shard.id)
-            if known is not None and known[0] == entry:
+            if known is not None and known[0] == entry and known[1].min_in_sync == assignment.min_in_sync:
                 self._entries[shard.id], views[shard.id] = known, known[1]
                 continue
             seen = self.epoch_seen(shard.id)
@@ -202,6 +202,7 @@ class AssignmentTracker:
                 recovery=recovery_from_proto(shard.recovery),
                 restoring_from=shard.restoring_from,
                 base_sequence=shard.base_sequence,
+                min_in_sync=assignment.min_in_sync,
             )
             self._entries[shard.id] = (entry, view)
         return views, tuple(ignored)

@@ -16,7 +16,8 @@ from typing import Any, Protocol, assert_never
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Monotonic
-from coordinator.common.rpc.digests import SHARD_MAP, LeaderDigests
+from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.threads import in_thread
@@ -122,7 +123,7 @@ class SessionDriver:
         assignment_path: Path,
         metrics: Callable[[], session_pb2.NodeMetrics],
         reporter: HeartbeatObserver,
-        digests: LeaderDigests,
+        masters: Masters,
         credentials: Credentials | None,
     ) -> None:
         self._session = session
@@ -134,7 +135,8 @@ class SessionDriver:
         self._assignment_path = assignment_path
         self._metrics = metrics
         self._reporter = reporter
-        self._digests = digests
+        self._masters = masters
+        self._digests = masters.digests
         self._credentials = credentials
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
@@ -278,6 +280,7 @@ class SessionDriver:
                 replicas = tuple(self._shards.reports()) if everything else ()
                 self._events.append(interface.ReportsReady(replicas, tuple(self._launcher.pending_reports())))
             case interface.Apply(assignment, cluster_id):
+                self._masters.learn(assignment.masters)
                 # Persist the shards' epochs concurrently with the assignment.
                 self._shards.prepare_epochs(self._assignments.new_epochs(assignment))
                 write = self._assignments.on_assignment(assignment, cluster_id)
@@ -321,8 +324,11 @@ class SessionDriver:
             open_stream.send(request)
 
     async def _find_masters(self) -> None:
-        masters = await self._discovery.masters()
-        self._feed(interface.MastersFound(tuple(master.grpc_address for master in masters)))
+        found, learned = await self._discovery.masters(), self._masters.learned
+        # The configuration may list masters that were removed, but a restored cluster may also be at new addresses.
+        is_current = learned and self._sessions_opened
+        others = (master.grpc_address for master in found if master.is_leader or not is_current)
+        self._feed(interface.MastersFound((*others, *learned)))
 
     async def _persist(self, write: Persist | None) -> None:
         """Write pending assignments, retrying on failure. Each is applied and reported only once it is durable."""

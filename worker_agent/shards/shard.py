@@ -408,6 +408,10 @@ class Shard:
         return len(self.view.in_sync)
 
     @property
+    def min_in_sync(self) -> int:
+        return self.view.min_in_sync
+
+    @property
     def reader(self) -> Reader | None:
         return self._queue.reader() if self._queue is not None and self._replica is not None else None
 

@@ -422,7 +422,7 @@ class StateCore:
         if self._is_below_min_in_sync(shard):
             raise TooFewReplicas(
                 f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, and writes need "
-                f"{self._settings.min_in_sync} (state.min_in_sync); wait until it is repaired"
+                f"{max(self._settings.min_in_sync, shard.min_in_sync)} (state.min_in_sync); wait until it is repaired"
             )
         self.admission.check_write(shard.shard_id)
 
@@ -433,11 +433,11 @@ class StateCore:
                 shard.reader.check_readable(user, keys)
 
     def _is_below_min_in_sync(self, shard: HostedShard) -> bool:
-        return shard.in_sync_count < self._settings.min_in_sync
+        return shard.in_sync_count < max(self._settings.min_in_sync, shard.min_in_sync)
 
     def _acknowledged(self, shard: HostedShard, submitted: Submitted) -> Submitted:
         """Return a future that resolves once the write is on at least `min_in_sync` replicas."""
-        if self._settings.min_in_sync < 2:
+        if self._settings.min_in_sync < 2 and shard.min_in_sync < 2:
             return submitted
 
         async def when_applied() -> int:

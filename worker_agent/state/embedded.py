@@ -100,10 +100,10 @@ class EmbeddedStore:
         self._check_replicas(shard)
 
     def _check_replicas(self, shard: HostedShard) -> None:
-        if shard.in_sync_count < self._min_in_sync:
+        if shard.in_sync_count < (needed := max(self._min_in_sync, shard.min_in_sync)):
             raise TooFewReplicas(
                 f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, but "
-                f"state.min_in_sync is {self._min_in_sync}; wait until it is repaired"
+                f"state.min_in_sync is {needed}; wait until it is repaired"
             )
 
 

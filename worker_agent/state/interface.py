@@ -88,6 +88,11 @@ class HostedShard(Protocol):
         ...
 
     @property
+    def min_in_sync(self) -> int:
+        """The in-sync replicas that the cluster requires for a write. The worker's own setting may be higher."""
+        ...
+
+    @property
     def reader(self) -> Reader | None:
         """The store's reader, or None without a store. While serving, it exists and sees all completed writes."""
         ...

@@ -251,6 +251,7 @@ class Master(_message.Message):
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_STANDBY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id, for example "m1"."""
     grpc_address: _builtins.str
@@ -299,6 +300,8 @@ class Master(_message.Message):
     """Calls per second that admission control recently rejected or dropped as expired."""
     stopped_unix_ms: _builtins.int
     """When an unreachable master announced a clean stop; 0 if it did not."""
+    is_standby: _builtins.bool
+    """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
     @_builtins.property
     def connected_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of its connected peers."""
@@ -336,10 +339,11 @@ class Master(_message.Message):
         cluster_version_max: _builtins.int = ...,
         rejected_per_s: _builtins.float = ...,
         stopped_unix_ms: _builtins.int = ...,
+        is_standby: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "host_percent", b"host_percent", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "host_percent", b"host_percent", "http_address", b"http_address", "id", b"id", "is_standby", b"is_standby", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -473,6 +477,9 @@ class GetStatusResponse(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     CRITICAL_PROBLEMS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    MASTER_FAILURES_SURVIVED_FIELD_NUMBER: _builtins.int
+    WORKER_FAILURES_SURVIVED_FIELD_NUMBER: _builtins.int
+    COPIES_MIN_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -505,6 +512,12 @@ class GetStatusResponse(_message.Message):
     """Number of task pools."""
     critical_problems: _builtins.int
     """How many of the first problems are critical. The rest are warnings."""
+    master_failures_survived: _builtins.int
+    """How many more masters can fail at once without losing the quorum."""
+    worker_failures_survived: _builtins.int
+    """How many more workers can fail at once with every shard still accepting writes."""
+    copies_min: _builtins.int
+    """The fewest in-sync replicas of any shard."""
     @_builtins.property
     def masters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Master]:
         """The status of each master."""
@@ -554,10 +567,13 @@ class GetStatusResponse(_message.Message):
         progress: _abc.Iterable[_builtins.str] | None = ...,
         critical_problems: _builtins.int = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        master_failures_survived: _builtins.int = ...,
+        worker_failures_survived: _builtins.int = ...,
+        copies_min: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -963,6 +979,7 @@ class ListShardsResponse(_message.Message):
     STATS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    MASTERS_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index of the state that was read."""
     @_builtins.property
@@ -981,6 +998,10 @@ class ListShardsResponse(_message.Message):
     def addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Set if `with_addresses` was requested: host:port of the gRPC server of each worker that can hold shards, by id."""
 
+    @_builtins.property
+    def masters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Set if `with_addresses` was requested: the masters' gRPC addresses, unless they are the configured ones."""
+
     def __init__(
         self,
         *,
@@ -989,10 +1010,11 @@ class ListShardsResponse(_message.Message):
         stats: _abc.Iterable[_session_pb2.ShardStats] | None = ...,
         health: _abc.Iterable[Global___ShardHealth] | None = ...,
         addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        masters: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "generation", b"generation", "health", b"health", "shards", b"shards", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "generation", b"generation", "health", b"health", "masters", b"masters", "shards", b"shards", "stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2104,3 +2126,83 @@ class DiscardCopiesResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiscardCopiesResponse: _TypeAlias = DiscardCopiesResponse  # noqa: Y015
+
+@_typing.final
+class AddMasterRequest(_message.Message):
+    """Request for AddMaster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def member(self) -> _types_pb2.Member:
+        """The new master. `is_voter` is ignored."""
+
+    def __init__(
+        self,
+        *,
+        member: _types_pb2.Member | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddMasterRequest: _TypeAlias = AddMasterRequest  # noqa: Y015
+
+@_typing.final
+class AddMasterResponse(_message.Message):
+    """The master is a member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddMasterResponse: _TypeAlias = AddMasterResponse  # noqa: Y015
+
+@_typing.final
+class RemoveMasterRequest(_message.Message):
+    """Request for RemoveMaster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MASTER_ID_FIELD_NUMBER: _builtins.int
+    master_id: _builtins.str
+    """The master."""
+    def __init__(
+        self,
+        *,
+        master_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["master_id", b"master_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveMasterRequest: _TypeAlias = RemoveMasterRequest  # noqa: Y015
+
+@_typing.final
+class RemoveMasterResponse(_message.Message):
+    """The master is not a member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveMasterResponse: _TypeAlias = RemoveMasterResponse  # noqa: Y015

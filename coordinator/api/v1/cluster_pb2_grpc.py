@@ -150,6 +150,16 @@ class ClusterServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterResponse.FromString,
                 _registered_method=True)
+        self.AddMaster = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/AddMaster',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterResponse.FromString,
+                _registered_method=True)
+        self.RemoveMaster = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/RemoveMaster',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterResponse.FromString,
+                _registered_method=True)
         self.Backup = channel.unary_stream(
                 '/coordinator.api.v1.ClusterService/Backup',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.BackupRequest.SerializeToString,
@@ -322,6 +332,20 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AddMaster(self, request, context):
+        """Adds a master as a learner. It is promoted once it has caught up.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveMaster(self, request, context):
+        """Removes a master and revokes its certificate.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Backup(self, request, context):
         """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers.
         """
@@ -446,6 +470,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.ReplaceMaster,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterResponse.SerializeToString,
+            ),
+            'AddMaster': grpc.unary_unary_rpc_method_handler(
+                    servicer.AddMaster,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterResponse.SerializeToString,
+            ),
+            'RemoveMaster': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveMaster,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterResponse.SerializeToString,
             ),
             'Backup': grpc.unary_stream_rpc_method_handler(
                     servicer.Backup,
@@ -1075,6 +1109,60 @@ class ClusterService:
             '/coordinator.api.v1.ClusterService/ReplaceMaster',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReplaceMasterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AddMaster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/AddMaster',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.AddMasterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveMaster(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/RemoveMaster',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.RemoveMasterResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -83,6 +83,10 @@ class ClusterServiceStub:
     """Transfers leadership to another master."""
     ReplaceMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]
     """Promotes a master with a new, empty disk to voter once it has caught up."""
+    AddMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddMasterRequest, _cluster_pb2.AddMasterResponse]
+    """Adds a master as a learner. It is promoted once it has caught up."""
+    RemoveMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveMasterRequest, _cluster_pb2.RemoveMasterResponse]
+    """Removes a master and revokes its certificate."""
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]
     """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
@@ -137,6 +141,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Transfers leadership to another master."""
     ReplaceMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]  # type: ignore[assignment]
     """Promotes a master with a new, empty disk to voter once it has caught up."""
+    AddMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddMasterRequest, _cluster_pb2.AddMasterResponse]  # type: ignore[assignment]
+    """Adds a master as a learner. It is promoted once it has caught up."""
+    RemoveMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveMasterRequest, _cluster_pb2.RemoveMasterResponse]  # type: ignore[assignment]
+    """Removes a master and revokes its certificate."""
     Backup: _aio.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]  # type: ignore[assignment]
     """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
@@ -326,6 +334,22 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ReplaceMasterResponse, _abc.Awaitable[_cluster_pb2.ReplaceMasterResponse]]:
         """Promotes a master with a new, empty disk to voter once it has caught up."""
+
+    @_abc_1.abstractmethod
+    def AddMaster(
+        self,
+        request: _cluster_pb2.AddMasterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.AddMasterResponse, _abc.Awaitable[_cluster_pb2.AddMasterResponse]]:
+        """Adds a master as a learner. It is promoted once it has caught up."""
+
+    @_abc_1.abstractmethod
+    def RemoveMaster(
+        self,
+        request: _cluster_pb2.RemoveMasterRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.RemoveMasterResponse, _abc.Awaitable[_cluster_pb2.RemoveMasterResponse]]:
+        """Removes a master and revokes its certificate."""
 
     @_abc_1.abstractmethod
     def Backup(

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/enrolment.proto\x12\x12\x63oordinator.api.v1\x1a(coordinator/api/v1/enrolment_types.proto\"`\n\x16\x43reateJoinTokenRequest\x12\x32\n\x05token\x18\x01 \x01(\x0b\x32#.coordinator.api.v1.CreateJoinToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"=\n\x17\x43reateJoinTokenResponse\x12\x0f\n\x07\x63\x61_hash\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\t\"\x17\n\x15ListJoinTokensRequest\"M\n\x16ListJoinTokensResponse\x12\x33\n\x06tokens\x18\x01 \x03(\x0b\x32#.coordinator.api.v1.JoinTokenRecord\"8\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x19\n\x17RevokeJoinTokenResponse\")\n\x16GetWorkerConfigRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\'\n\x17GetWorkerConfigResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\"\\\n\x0bJoinRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x17\n\x0fsigning_request\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\"S\n\x0cJoinResponse\x12\x16\n\x0e\x63\x61_certificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x16\n\x0egrpc_addresses\x18\x03 \x03(\t2\xbf\x03\n\x10\x45nrolmentService\x12j\n\x0f\x43reateJoinToken\x12*.coordinator.api.v1.CreateJoinTokenRequest\x1a+.coordinator.api.v1.CreateJoinTokenResponse\x12g\n\x0eListJoinTokens\x12).coordinator.api.v1.ListJoinTokensRequest\x1a*.coordinator.api.v1.ListJoinTokensResponse\x12j\n\x0fRevokeJoinToken\x12*.coordinator.api.v1.RevokeJoinTokenRequest\x1a+.coordinator.api.v1.RevokeJoinTokenResponse\x12j\n\x0fGetWorkerConfig\x12*.coordinator.api.v1.GetWorkerConfigRequest\x1a+.coordinator.api.v1.GetWorkerConfigResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/enrolment.proto\x12\x12\x63oordinator.api.v1\x1a(coordinator/api/v1/enrolment_types.proto\"`\n\x16\x43reateJoinTokenRequest\x12\x32\n\x05token\x18\x01 \x01(\x0b\x32#.coordinator.api.v1.CreateJoinToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"=\n\x17\x43reateJoinTokenResponse\x12\x0f\n\x07\x63\x61_hash\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\t\"\x17\n\x15ListJoinTokensRequest\"M\n\x16ListJoinTokensResponse\x12\x33\n\x06tokens\x18\x01 \x03(\x0b\x32#.coordinator.api.v1.JoinTokenRecord\"8\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x19\n\x17RevokeJoinTokenResponse\")\n\x16GetWorkerConfigRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\'\n\x17GetWorkerConfigResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\"\x1a\n\x18\x45xportMasterFilesRequest\"9\n\x19\x45xportMasterFilesResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\x12\x0e\n\x06\x63\x61_key\x18\x02 \x01(\x0c\"\\\n\x0bJoinRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x17\n\x0fsigning_request\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\"S\n\x0cJoinResponse\x12\x16\n\x0e\x63\x61_certificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x16\n\x0egrpc_addresses\x18\x03 \x03(\t2\xb1\x04\n\x10\x45nrolmentService\x12j\n\x0f\x43reateJoinToken\x12*.coordinator.api.v1.CreateJoinTokenRequest\x1a+.coordinator.api.v1.CreateJoinTokenResponse\x12g\n\x0eListJoinTokens\x12).coordinator.api.v1.ListJoinTokensRequest\x1a*.coordinator.api.v1.ListJoinTokensResponse\x12j\n\x0fRevokeJoinToken\x12*.coordinator.api.v1.RevokeJoinTokenRequest\x1a+.coordinator.api.v1.RevokeJoinTokenResponse\x12j\n\x0fGetWorkerConfig\x12*.coordinator.api.v1.GetWorkerConfigRequest\x1a+.coordinator.api.v1.GetWorkerConfigResponse\x12p\n\x11\x45xportMasterFiles\x12,.coordinator.api.v1.ExportMasterFilesRequest\x1a-.coordinator.api.v1.ExportMasterFilesResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -48,10 +48,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETWORKERCONFIGREQUEST']._serialized_end=491
   _globals['_GETWORKERCONFIGRESPONSE']._serialized_start=493
   _globals['_GETWORKERCONFIGRESPONSE']._serialized_end=532
-  _globals['_JOINREQUEST']._serialized_start=534
-  _globals['_JOINREQUEST']._serialized_end=626
-  _globals['_JOINRESPONSE']._serialized_start=628
-  _globals['_JOINRESPONSE']._serialized_end=711
-  _globals['_ENROLMENTSERVICE']._serialized_start=714
-  _globals['_ENROLMENTSERVICE']._serialized_end=1161
+  _globals['_EXPORTMASTERFILESREQUEST']._serialized_start=534
+  _globals['_EXPORTMASTERFILESREQUEST']._serialized_end=560
+  _globals['_EXPORTMASTERFILESRESPONSE']._serialized_start=562
+  _globals['_EXPORTMASTERFILESRESPONSE']._serialized_end=619
+  _globals['_JOINREQUEST']._serialized_start=621
+  _globals['_JOINREQUEST']._serialized_end=713
+  _globals['_JOINRESPONSE']._serialized_start=715
+  _globals['_JOINRESPONSE']._serialized_end=798
+  _globals['_ENROLMENTSERVICE']._serialized_start=801
+  _globals['_ENROLMENTSERVICE']._serialized_end=1362
 # @@protoc_insertion_point(module_scope)

@@ -204,6 +204,49 @@ class GetWorkerConfigResponse(_message.Message):
 Global___GetWorkerConfigResponse: _TypeAlias = GetWorkerConfigResponse  # noqa: Y015
 
 @_typing.final
+class ExportMasterFilesRequest(_message.Message):
+    """Requests the files of a new master."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportMasterFilesRequest: _TypeAlias = ExportMasterFilesRequest  # noqa: Y015
+
+@_typing.final
+class ExportMasterFilesResponse(_message.Message):
+    """The secrets of a master."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOML_FIELD_NUMBER: _builtins.int
+    CA_KEY_FIELD_NUMBER: _builtins.int
+    toml: _builtins.str
+    """The whole configuration, in the format of cluster.toml."""
+    ca_key: _builtins.bytes
+    """The CA's private key, as PEM."""
+    def __init__(
+        self,
+        *,
+        toml: _builtins.str = ...,
+        ca_key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_key", b"ca_key", "toml", b"toml"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportMasterFilesResponse: _TypeAlias = ExportMasterFilesResponse  # noqa: Y015
+
+@_typing.final
 class JoinRequest(_message.Message):
     """The body of POST /join on a master's HTTP port. It contains no secret."""
 

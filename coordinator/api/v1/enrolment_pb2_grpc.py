@@ -55,6 +55,11 @@ class EnrolmentServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigResponse.FromString,
                 _registered_method=True)
+        self.ExportMasterFiles = channel.unary_unary(
+                '/coordinator.api.v1.EnrolmentService/ExportMasterFiles',
+                request_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesResponse.FromString,
+                _registered_method=True)
 
 
 class EnrolmentServiceServicer:
@@ -89,6 +94,13 @@ class EnrolmentServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportMasterFiles(self, request, context):
+        """Returns what a new master needs. The caller must have joined with a master's token that is still valid.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_EnrolmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +123,11 @@ def add_EnrolmentServiceServicer_to_server(servicer, server):
                     servicer.GetWorkerConfig,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigResponse.SerializeToString,
+            ),
+            'ExportMasterFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportMasterFiles,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -222,6 +239,33 @@ class EnrolmentService:
             '/coordinator.api.v1.EnrolmentService/GetWorkerConfig',
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_enrolment__pb2.GetWorkerConfigResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportMasterFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.EnrolmentService/ExportMasterFiles',
+            coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_enrolment__pb2.ExportMasterFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class EnrolmentServiceStub:
     """Deletes a join token."""
     GetWorkerConfig: _grpc.UnaryUnaryMultiCallable[_enrolment_pb2.GetWorkerConfigRequest, _enrolment_pb2.GetWorkerConfigResponse]
     """Returns the calling worker's configuration."""
+    ExportMasterFiles: _grpc.UnaryUnaryMultiCallable[_enrolment_pb2.ExportMasterFilesRequest, _enrolment_pb2.ExportMasterFilesResponse]
+    """Returns what a new master needs. The caller must have joined with a master's token that is still valid."""
 
 @_typing.type_check_only
 class EnrolmentServiceAsyncStub(EnrolmentServiceStub):
@@ -55,6 +57,8 @@ class EnrolmentServiceAsyncStub(EnrolmentServiceStub):
     """Deletes a join token."""
     GetWorkerConfig: _aio.UnaryUnaryMultiCallable[_enrolment_pb2.GetWorkerConfigRequest, _enrolment_pb2.GetWorkerConfigResponse]  # type: ignore[assignment]
     """Returns the calling worker's configuration."""
+    ExportMasterFiles: _aio.UnaryUnaryMultiCallable[_enrolment_pb2.ExportMasterFilesRequest, _enrolment_pb2.ExportMasterFilesResponse]  # type: ignore[assignment]
+    """Returns what a new master needs. The caller must have joined with a master's token that is still valid."""
 
 class EnrolmentServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every master."""
@@ -90,5 +94,13 @@ class EnrolmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_enrolment_pb2.GetWorkerConfigResponse, _abc.Awaitable[_enrolment_pb2.GetWorkerConfigResponse]]:
         """Returns the calling worker's configuration."""
+
+    @_abc_1.abstractmethod
+    def ExportMasterFiles(
+        self,
+        request: _enrolment_pb2.ExportMasterFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_enrolment_pb2.ExportMasterFilesResponse, _abc.Awaitable[_enrolment_pb2.ExportMasterFilesResponse]]:
+        """Returns what a new master needs. The caller must have joined with a master's token that is still valid."""
 
 def add_EnrolmentServiceServicer_to_server(servicer: EnrolmentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

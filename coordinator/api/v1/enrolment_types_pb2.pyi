@@ -30,6 +30,7 @@ class JoinTokenRecord(_message.Message):
     USES_LEFT_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
+    ADMITS_MASTER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Derived from the public key."""
     public_key: _builtins.bytes
@@ -40,6 +41,8 @@ class JoinTokenRecord(_message.Message):
     """How many more workers it admits."""
     expires_unix_ms: _builtins.int
     """It is rejected from this time on."""
+    admits_master: _builtins.bool
+    """Whether the worker that it admits may fetch the CA's key, to start a master."""
     @_builtins.property
     def terms(self) -> Global___WorkerTerms:
         """What it admits a worker as."""
@@ -53,10 +56,11 @@ class JoinTokenRecord(_message.Message):
         uses_left: _builtins.int = ...,
         expires_unix_ms: _builtins.int = ...,
         terms: Global___WorkerTerms | None = ...,
+        admits_master: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "uses_left", b"uses_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "uses_left", b"uses_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -113,6 +117,7 @@ class CreateJoinToken(_message.Message):
     USES_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
     TERMS_FIELD_NUMBER: _builtins.int
+    ADMITS_MASTER_FIELD_NUMBER: _builtins.int
     public_key: _builtins.bytes
     """The public half of a key that the caller generates."""
     node_id: _builtins.str
@@ -121,6 +126,8 @@ class CreateJoinToken(_message.Message):
     """How many workers it admits."""
     ttl_s: _builtins.float
     """Lifetime, from one second to seven days."""
+    admits_master: _builtins.bool
+    """See JoinTokenRecord."""
     @_builtins.property
     def terms(self) -> Global___WorkerTerms:
         """See JoinTokenRecord."""
@@ -133,10 +140,11 @@ class CreateJoinToken(_message.Message):
         uses: _builtins.int = ...,
         ttl_s: _builtins.float = ...,
         terms: Global___WorkerTerms | None = ...,
+        admits_master: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -204,6 +204,7 @@ class PeerHello(_message.Message):
     HAS_HISTORY_FIELD_NUMBER: _builtins.int
     VOTER_FROM_FIELD_NUMBER: _builtins.int
     ELECTION_TIMEOUT_MS_MIN_FIELD_NUMBER: _builtins.int
+    MASTERS_CHANGED_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     """Protocol version, currently 1."""
     from_id: _builtins.str
@@ -228,6 +229,8 @@ class PeerHello(_message.Message):
     """How long the sender ignores candidates after leader contact. The lease is shorter than the minimum over all
     masters.
     """
+    masters_changed: _builtins.bool
+    """True if the sender's log has changed the masters, so the two sides may not know each other yet."""
     def __init__(
         self,
         *,
@@ -242,10 +245,11 @@ class PeerHello(_message.Message):
         has_history: _builtins.bool = ...,
         voter_from: _builtins.int = ...,
         election_timeout_ms_min: _builtins.int = ...,
+        masters_changed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "disk_id", b"disk_id", "election_timeout_ms_min", b"election_timeout_ms_min", "from_id", b"from_id", "has_history", b"has_history", "incarnation", b"incarnation", "is_voter", b"is_voter", "protocol_version", b"protocol_version", "to_id", b"to_id", "voter_from", b"voter_from"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "disk_id", b"disk_id", "election_timeout_ms_min", b"election_timeout_ms_min", "from_id", b"from_id", "has_history", b"has_history", "incarnation", b"incarnation", "is_voter", b"is_voter", "masters_changed", b"masters_changed", "protocol_version", b"protocol_version", "to_id", b"to_id", "voter_from", b"voter_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -784,10 +784,14 @@ class Assignment(_message.Message):
     JOBS_FIELD_NUMBER: _builtins.int
     PEERS_FIELD_NUMBER: _builtins.int
     COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    MASTERS_FIELD_NUMBER: _builtins.int
+    MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index at which it was decided."""
     copy_bytes_per_s: _builtins.int
     """Rate limit for sending shard copies; 0 means unlimited."""
+    min_in_sync: _builtins.int
+    """See Settings."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardAssignment]:
         """The shards to hold. The worker releases all others."""
@@ -800,6 +804,10 @@ class Assignment(_message.Message):
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Peer]:
         """The other replicas of these shards, sorted by id."""
 
+    @_builtins.property
+    def masters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The masters' gRPC addresses; empty while they are the configured ones."""
+
     def __init__(
         self,
         *,
@@ -808,10 +816,12 @@ class Assignment(_message.Message):
         jobs: _abc.Iterable[Global___JobAssignment] | None = ...,
         peers: _abc.Iterable[Global___Peer] | None = ...,
         copy_bytes_per_s: _builtins.int = ...,
+        masters: _abc.Iterable[_builtins.str] | None = ...,
+        min_in_sync: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "generation", b"generation", "jobs", b"jobs", "peers", b"peers", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "generation", b"generation", "jobs", b"jobs", "masters", b"masters", "min_in_sync", b"min_in_sync", "peers", b"peers", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1119,6 +1119,8 @@ class Settings(_message.Message):
     LAUNCHES_KEPT_FIELD_NUMBER: _builtins.int
     LAUNCHES_KEPT_S_FIELD_NUMBER: _builtins.int
     COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    REPLICAS_MAX_FIELD_NUMBER: _builtins.int
+    MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of replicas per shard."""
     rebalance_paused: _builtins.bool
@@ -1131,6 +1133,10 @@ class Settings(_message.Message):
     """Retention time of launches, in seconds. A job's latest launch is always retained."""
     copy_bytes_per_s: _builtins.int
     """Per-worker rate limit for sending shard copies; 0 means unlimited."""
+    replicas_max: _builtins.int
+    """If set, `replicas` and `min_in_sync` follow the number of workers, up to this many replicas."""
+    min_in_sync: _builtins.int
+    """In-sync replicas that a write needs. A worker's own `state.min_in_sync` applies if it is higher."""
     def __init__(
         self,
         *,
@@ -1140,10 +1146,12 @@ class Settings(_message.Message):
         launches_kept: _builtins.int = ...,
         launches_kept_s: _builtins.float = ...,
         copy_bytes_per_s: _builtins.int = ...,
+        replicas_max: _builtins.int = ...,
+        min_in_sync: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "min_in_sync", b"min_in_sync", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas", "replicas_max", b"replicas_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1322,3 +1330,41 @@ class ShardCopy(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ShardCopy: _TypeAlias = ShardCopy  # noqa: Y015
+
+@_typing.final
+class Member(_message.Message):
+    """A member of the masters' Raft group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    GRPC_ADDRESS_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_VOTER_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Its id."""
+    grpc_address: _builtins.str
+    """host:port of its gRPC server."""
+    peer_address: _builtins.str
+    """host:port of its peer port."""
+    http_address: _builtins.str
+    """host:port of its HTTP server."""
+    is_voter: _builtins.bool
+    """Whether it counts toward the quorum."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        grpc_address: _builtins.str = ...,
+        peer_address: _builtins.str = ...,
+        http_address: _builtins.str = ...,
+        is_voter: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "is_voter", b"is_voter", "peer_address", b"peer_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Member: _TypeAlias = Member  # noqa: Y015

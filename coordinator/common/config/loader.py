@@ -10,6 +10,8 @@ import os
 import pathlib
 import re
 import tomllib
+from collections.abc import Iterable
+from typing import Protocol
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.environment import (
@@ -136,7 +138,7 @@ def _to_document(config: ClusterConfig, complete: bool = False, all_secrets: boo
 def shared_digest(config: ClusterConfig) -> str:
     """Hash the settings that all masters must agree on, including cron jobs.
 
-    Per-process, provisioner and worker settings are excluded. So are the masters' addresses: the Raft log is
+    Per-process, provisioner and worker settings are excluded. So are the masters: the Raft log is
     authoritative for those, and files may be updated later. Job environment values are excluded because every role can
     read the digest and could use it to test guesses.
     """
@@ -148,7 +150,8 @@ def shared_digest(config: ClusterConfig) -> str:
         config,
         data_directory="",
         alerts=config.alerts.without_secrets(),
-        masters=tuple(MasterSettings(master.id, "", "", "") for master in config.masters),
+        masters=(),
+        masters_changed=False,
         discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),
         security=dataclasses.replace(config.security, directory=""),
         cron=dataclasses.replace(config.cron, jobs=tuple(sorted(jobs, key=lambda job: job.id))),
@@ -186,6 +189,28 @@ def master_settings(config: ClusterConfig, master_id: str) -> MasterSettings:
             return master
     known = ", ".join(master.id for master in config.masters)
     raise ConfigError([f"{master_id!r} is not a master of this configuration; use one of {known}"])
+
+
+class HasAddresses(Protocol):
+    """Any record of a master."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def grpc_address(self) -> str: ...
+    @property
+    def peer_address(self) -> str: ...
+    @property
+    def http_address(self) -> str: ...
+
+
+def with_masters(config: ClusterConfig, masters: Iterable[HasAddresses], own_id: str) -> ClusterConfig:
+    """Replace the configured masters with the cluster's current ones. The table of `own_id` is kept in any case."""
+    tables = {
+        each.id: MasterSettings(each.id, each.grpc_address, each.peer_address, each.http_address) for each in masters
+    }
+    tables[own_id] = master_settings(config, own_id)
+    return dataclasses.replace(config, masters=tuple(tables[id] for id in sorted(tables)), masters_changed=True)
 
 
 def _syntax_problem(text: str, source: str, error: Exception) -> str:

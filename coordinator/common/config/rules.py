@@ -5,6 +5,8 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.config.toml import KeyPath
 
+MASTERS_MAX = 7
+
 
 def check_daemons(config: ClusterConfig, report: Report) -> None:
     """Record violations in `report`."""
@@ -40,7 +42,9 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
         # Ids name data directories, and some file systems ignore case.
         if (first := ids.setdefault(daemon[1].casefold(), daemon)) != daemon:
             report.reject(daemon, f"has the same id as {report.describe(first)}; give every daemon a unique id")
-    if len(config.masters) not in (1, 3, 5):
+    if config.masters_changed and not 1 <= len(config.masters) <= MASTERS_MAX:
+        report.reject(("masters",), f"has {len(config.masters)} entries; a cluster has 1 to {MASTERS_MAX} masters")
+    elif not config.masters_changed and len(config.masters) not in (1, 3, 5):
         report.reject(("masters",), f"has {len(config.masters)} entries; define 1, 3 or 5 [masters.ID] tables")
 
 

@@ -59,8 +59,8 @@ SERVICE_NAME = matches(
 
 @dataclass(frozen=True, slots=True)
 class MasterSettings:
-    """Addresses of one master. Every daemon needs the same list of 1, 3 or 5 masters. Three tolerate one failure; five
-    tolerate two."""
+    """Addresses of one master. A new cluster needs the same list of 1, 3 or 5 masters on every daemon. Three tolerate
+    one failure; five tolerate two."""
 
     id: Annotated[str, TableName()]
     grpc_address: Annotated[str, ADDRESS]
@@ -197,6 +197,9 @@ class PlacementSettings:
     time."""
     replicas: Annotated[int, Range(1, 7)] = 2
     """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
+    replicas_follow_workers: bool = False
+    """In a new cluster, make `replicas` an upper limit: a shard has one replica per worker up to that. With three or
+    more, a write needs two. Draining or removing a worker lowers both numbers again; its failure does not."""
     tokens_per_weight: Annotated[int, Range(1, 4096)] = 256
     """Hash ring tokens per unit of worker weight."""
     load_bound: Annotated[float, Range(1.001, 10)] = 1.10
@@ -371,6 +374,9 @@ class ClusterConfig:
     """Cluster name. Daemons reject peers from a cluster with a different name."""
     data_directory: Annotated[str, DIRECTORY] = "data"
     """Parent of each daemon's own data directory, relative to the configuration file."""
+    masters_changed: bool = False
+    """Set this after masters were added or removed; `clusterctl serve` does. The [masters] tables then only tell a
+    daemon its own addresses and where to look first, and there may be up to seven."""
     masters: tuple[MasterSettings, ...] = ()
     """Sorted by id."""
     raft: RaftSettings = field(default_factory=RaftSettings)

@@ -3,7 +3,7 @@
 from coordinator.common.model.clock import NEVER_MS, Clock, ManualClock, Monotonic, SystemClock, WallMs
 from coordinator.common.model.cluster import ClusterSettings, LogRecord
 from coordinator.common.model.keys import HASH_SPACE, KEY_BYTES_MAX, check_key, key_hash
-from coordinator.common.model.master import AdmittedMaster
+from coordinator.common.model.master import AdmittedMaster, Member, Members
 from coordinator.common.model.move import Move, MoveKind, MovePhase
 from coordinator.common.model.node import Node, NodeState
 from coordinator.common.model.shard import LostPrimary, Shard
@@ -18,6 +18,8 @@ __all__ = [
     "LogRecord",
     "LostPrimary",
     "ManualClock",
+    "Member",
+    "Members",
     "Monotonic",
     "Move",
     "MoveKind",

@@ -17,6 +17,8 @@ class ClusterSettings:
     launches_kept: int = 200
     launches_kept_s: float = 7_776_000.0
     copy_bytes_per_s: int = 0
+    replicas_max: int = 0
+    min_in_sync: int = 0
 
 
 @dataclass(frozen=True, slots=True)

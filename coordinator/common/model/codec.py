@@ -6,6 +6,7 @@ Invariant: `x_from_proto(x_to_proto(v)) == v` for every v.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import asdict
 
 from coordinator.api.v1 import types_pb2
 from coordinator.common.model import (
@@ -21,6 +22,7 @@ from coordinator.common.model import (
     Shard,
     WallMs,
 )
+from coordinator.common.model.master import Member
 from coordinator.common.model.shard import Fork, Recovery
 
 
@@ -194,6 +196,8 @@ def settings_to_proto(settings: ClusterSettings) -> types_pb2.Settings:
         launches_kept=settings.launches_kept,
         launches_kept_s=settings.launches_kept_s,
         copy_bytes_per_s=settings.copy_bytes_per_s,
+        replicas_max=settings.replicas_max,
+        min_in_sync=settings.min_in_sync,
     )
 
 
@@ -207,7 +211,19 @@ def settings_from_proto(message: types_pb2.Settings) -> ClusterSettings:
         launches_kept=message.launches_kept or default.launches_kept,
         launches_kept_s=message.launches_kept_s or default.launches_kept_s,
         copy_bytes_per_s=message.copy_bytes_per_s,
+        replicas_max=message.replicas_max,
+        min_in_sync=message.min_in_sync,
     )
+
+
+def member_to_proto(member: Member) -> types_pb2.Member:
+    """Encode a master."""
+    return types_pb2.Member(**asdict(member))
+
+
+def member_from_proto(message: types_pb2.Member) -> Member:
+    """Decode a master."""
+    return Member(message.id, message.grpc_address, message.peer_address, message.http_address, message.is_voter)
 
 
 def event_to_proto(record: LogRecord) -> types_pb2.Event:

@@ -37,6 +37,7 @@
     ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
     ├── ErasureIncomplete         a part of the cluster may still hold a user's data; erase the user again
     ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
+    ├── MasterRemoved             this master is no longer a member; the daemon must stop
     └── CorruptData               data on disk is corrupt and must not be used
 
 The division into definite and indefinite errors follows Maelstrom. Each error maps to one gRPC status, through
@@ -345,6 +346,10 @@ class UpgradeRequired(CoordinatorError):
             "`clusterctl backup create FILE`. Then move all data directories away, and run this version's "
             "`clusterctl restore FILE --all --user-state`"
         )
+
+
+class MasterRemoved(CoordinatorError):
+    """This master was removed from the cluster."""
 
 
 class CorruptData(CoordinatorError):

@@ -1,4 +1,4 @@
-"""The record of a master whose disk was replaced."""
+"""The replicated records of the masters."""
 
 from __future__ import annotations
 
@@ -17,3 +17,18 @@ class AdmittedMaster:
     peer_address: str
     """Its peer host:port; empty for the configured address."""
     admitted_ms: WallMs
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of the Raft group. Fields as in `Member` of types.proto."""
+
+    id: str
+    grpc_address: str
+    peer_address: str
+    http_address: str
+    is_voter: bool = True
+
+
+Members = tuple[Member, ...]
+"""Sorted by id."""

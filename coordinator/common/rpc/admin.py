@@ -8,7 +8,9 @@ from collections.abc import AsyncGenerator, Iterable
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import cluster_pb2
+from coordinator.common.model import Member
 from coordinator.common.model.clock import check_period
+from coordinator.common.model.codec import member_to_proto
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
@@ -70,6 +72,30 @@ class AsyncMastersClient(Namespace):
         response = await self._masters.call(lambda link: link.cluster.ReplaceMaster, request)
         return from_proto(records.ReplaceMasterResponse, response)
 
+    async def add(self, master_id: str, grpc_address: str, peer_address: str, http_address: str) -> None:
+        """Add a master. It votes once it has started and caught up, and there are three. Safe to retry.
+
+        Args:
+            master_id: Its id.
+            grpc_address: Its address for clients and workers, as host:port.
+            peer_address: Its Raft address.
+            http_address: Its address for health checks and metrics.
+        """
+        member = member_to_proto(Member(master_id, grpc_address, peer_address, http_address))
+        await self._masters.call(lambda link: link.cluster.AddMaster, cluster_pb2.AddMasterRequest(member=member))
+
+    async def remove(self, master_id: str) -> None:
+        """Remove a master, if it is a member, and revoke its certificate. If it is running, it exits. Safe to retry.
+
+        Args:
+            master_id: Its id.
+
+        Raises:
+            Refused: The remaining masters would have no quorum.
+        """
+        request = cluster_pb2.RemoveMasterRequest(master_id=master_id)
+        await self._masters.call(lambda link: link.cluster.RemoveMaster, request)
+
 
 class MastersClient(BlockingNamespace[AsyncMastersClient]):
     """The blocking form of `AsyncMastersClient`."""
@@ -78,6 +104,8 @@ class MastersClient(BlockingNamespace[AsyncMastersClient]):
 
     list = blocking(AsyncMastersClient.list)
     get = blocking(AsyncMastersClient.get)
+    add = blocking(AsyncMastersClient.add)
+    remove = blocking(AsyncMastersClient.remove)
     transfer = blocking(AsyncMastersClient.transfer)
     replace = blocking(AsyncMastersClient.replace)
 

@@ -100,7 +100,9 @@ class Masters:
         """Store the masters' gRPC addresses (host:port). Raise InvalidRequest if there are none."""
         if not addresses:
             raise InvalidRequest("a client needs the address of at least one master, as host:port")
-        self.addresses = tuple(dict.fromkeys(addresses))
+        self.addresses = self._given = tuple(dict.fromkeys(addresses))
+        self.learned: tuple[str, ...] = ()
+        """The masters' addresses as the cluster last reported them; empty if they have never changed."""
         self.timeout_s = timeout_s
         self.digests = LeaderDigests()
         """Only a worker feeds these, from its session."""
@@ -116,6 +118,11 @@ class Masters:
         """The addresses that were asked for since the last sweep."""
         self._sweep: asyncio.TimerHandle | None = None
         self._closing = BackgroundTasks()
+
+    def learn(self, addresses: Sequence[str]) -> None:
+        """Try these masters first. The given addresses stay, because they may be a proxy's or outside a NAT."""
+        self.learned = tuple(addresses)
+        self.addresses = tuple(dict.fromkeys((*addresses, *self._given)))
 
     async def close(self) -> None:
         """Close all connections."""

@@ -204,4 +204,6 @@ class ShardMap(TableCache):
         self.fetches += 1
         request = cluster_pb2.ListShardsRequest(consistency=consistency, with_addresses=True)
         shards = await self._masters.call(lambda link: link.cluster.ListShards, request, timeout_s)
+        if shards.masters and (self._table is None or shards.generation >= self._table.generation):
+            self._masters.learn(shards.masters)
         return ShardTable(shards.shards, shards.addresses, shards.generation)

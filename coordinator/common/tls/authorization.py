@@ -49,6 +49,8 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "AbortMove": OPERATORS,
     _CLUSTER + "TransferLeadership": OPERATORS,
     _CLUSTER + "ReplaceMaster": OPERATORS,
+    _CLUSTER + "AddMaster": OPERATORS,
+    _CLUSTER + "RemoveMaster": OPERATORS,
     # A backup contains all replicated state, including job secrets.
     _CLUSTER + "Backup": OPERATORS,
     _CLUSTER + "FinishRestore": OPERATORS,
@@ -77,7 +79,15 @@ _SERVED_BY_INSTANCES = (
     "/coordinator.api.v1.UserService/EraseUserCache",
     "/grpc.",
 )
-_AUDITED = ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp", "EraseUser", "ExportUser")
+_AUDITED = (
+    "TriggerJob",
+    "ResolveDeadLetters",
+    "RenewCertificate",
+    "RegisterApp",
+    "EraseUser",
+    "ExportUser",
+    "ExportMasterFiles",
+)
 
 
 @cache

@@ -16,6 +16,7 @@ from coordinator.core.control.feature import control_parts
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import (
     Change,
+    MembersChanged,
     MoveChanged,
     NodeChanged,
     RowChanged,
@@ -75,8 +76,11 @@ class AssignmentIndex:
             elif isinstance(change, NodeChanged):
                 affected |= self._on_node_changed(state, change)
             elif isinstance(change, SettingsChanged):
-                if change.before.copy_bytes_per_s != change.after.copy_bytes_per_s:
+                before, after = change.before, change.after
+                if (before.copy_bytes_per_s, before.min_in_sync) != (after.copy_bytes_per_s, after.min_in_sync):
                     affected.update(state.nodes)
+            elif isinstance(change, MembersChanged):
+                affected.update(state.nodes)
         return affected
 
     def _on_node_changed(self, state: State, change: NodeChanged) -> set[str]:
@@ -113,7 +117,7 @@ def is_urgent(changes: Iterable[Change]) -> bool:
             if change.before is None or change.after is None:
                 return True
             shards.add(change.after.id)
-        elif isinstance(change, NodeChanged | SettingsChanged | RowChanged):
+        elif isinstance(change, NodeChanged | SettingsChanged | MembersChanged | RowChanged):
             return True
     for move in moves.values():
         is_transferred = move.kind is MoveKind.TRANSFER and move.phase is MovePhase.DONE
@@ -153,6 +157,8 @@ def build_assignment(state: State, node_id: str, index: AssignmentIndex | None =
         generation=state.index,
         peers=[session_pb2.Peer(node_id=name, grpc_address=state.nodes[name].grpc_address) for name in sorted(others)],
         copy_bytes_per_s=state.settings.copy_bytes_per_s,
+        masters=[member.grpc_address for member in state.members],
+        min_in_sync=state.settings.min_in_sync,
     )
     for section in index.sections:
         section.fill(assignment, node_id)

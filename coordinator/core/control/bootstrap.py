@@ -35,7 +35,8 @@ class BootstrapControl:
         """Propose the bootstrap if it is still needed. Retries use the same cluster id."""
         if self._state.cluster_id:
             return Step()
-        settings = ClusterSettings(replicas=self._config.placement.replicas)
+        replicas, follows = self._config.placement.replicas, self._config.placement.replicas_follow_workers
+        settings = ClusterSettings(replicas=replicas, replicas_max=replicas if follows else 0)
         for part in control_parts():
             settings = part.initial_settings(settings, self._config)
         bootstrap = command_pb2.BootstrapCluster(

@@ -16,7 +16,7 @@ A restored cluster must never be mistaken for the original, or for another resto
 4. Workers may have served an earlier restore, which the backup knows nothing about. Epochs therefore start from the
    time in the cluster ID, and new shard IDs from a checksum of it.
 
-The old masters' disk IDs are dropped. Launches committed after the backup are unknown, so catch-up may repeat them,
+The list of masters is dropped. Launches committed after the backup are unknown, so catch-up may repeat them,
 and unfinished launches continue. With `pause_cron`, unfinished launches end and times before the resume are skipped.
 """
 
@@ -166,6 +166,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
         shards=Map(shards),
         shard_index=build_index(shards.values()),
         masters=Map(),
+        members=(),
         next_shard_id=state.next_shard_id + ID_LEAP + zlib.crc32(cluster_id.encode()),
         next_move_id=state.next_move_id + ID_LEAP,
     )

@@ -35,6 +35,7 @@ class Draft:
         self.cluster_version = state.cluster_version
         self.settings = state.settings
         self.masters = state.masters
+        self.members = state.members
         self.nodes = state.nodes
         self.shards = state.shards
         self.moves = state.moves
@@ -101,7 +102,8 @@ class Draft:
         """Insert or replace a shard, update its generation, and return the stored value."""
         if shard.eligible:
             # Eligibility ends as soon as any possible primary could acknowledge a write.
-            is_writable = any(len(shard.in_sync) >= self.nodes[name].min_in_sync for name in shard.in_sync)
+            needed = (max(self.nodes[name].min_in_sync, self.settings.min_in_sync) for name in shard.in_sync)
+            is_writable = any(len(shard.in_sync) >= count for count in needed)
             eligible = () if is_writable else tuple(name for name in shard.eligible if name not in shard.in_sync)
             shard = replace(shard, eligible=eligible)
         before = self.shards.get(shard.id)

@@ -31,6 +31,7 @@ from coordinator.common.model.errors import RefusalReason, Refused, UpgradeRequi
 from coordinator.core.machine import losses, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import Handler, MachinePart, machine_parts
+from coordinator.core.machine.replica_count import follow_workers
 from coordinator.core.machine.state import CachedResult, Change, State, Transition
 
 logger = logging.getLogger(__name__)
@@ -93,6 +94,7 @@ _VERSION_1: dict[str, Handler] = {
     "recover_shard": recovery.recover_shard,
     "record_forks": recovery.record_forks,
     "admit_master": masters.admit_master,
+    "set_members": masters.set_members,
 }
 _CORE = MachinePart(handlers={1: _VERSION_1})
 
@@ -235,6 +237,8 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
     if version > draft.cluster_version and (refusal := refusal_if_disabled(command, draft.cluster_version)):
         raise refusal
     handler(draft, getattr(command, operation or ""))
+    if draft.settings.replicas_max:
+        follow_workers(draft)
 
 
 def _refusal(refusal: Refused) -> command_pb2.CommandResult:

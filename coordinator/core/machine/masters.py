@@ -5,9 +5,11 @@ from __future__ import annotations
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import command_pb2
-from coordinator.common.model import AdmittedMaster
+from coordinator.common.model import AdmittedMaster, Members
+from coordinator.common.model.codec import member_from_proto
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.state import MembersChanged
 
 
 def admit_master(draft: Draft, command: command_pb2.AdmitMaster) -> None:
@@ -18,23 +20,40 @@ def admit_master(draft: Draft, command: command_pb2.AdmitMaster) -> None:
         command.master_id,
         AdmittedMaster(command.master_id, command.disk_id, command.peer_address, draft.time_ms),
     )
+    is_learner = any(each.id == command.master_id and not each.is_voter for each in draft.members)
+    what = "has caught up" if is_learner else "promoted to voter"
     where = f" at {command.peer_address}" if command.peer_address else ""
-    draft.record("master", command.master_id, f"promoted to voter (disk {command.disk_id}){where}")
+    draft.record("master", command.master_id, f"{what} (disk {command.disk_id}){where}")
+
+
+def set_members(draft: Draft, command: command_pb2.SetMembers) -> None:
+    """Replace the list of masters. This never refuses, because the entry took effect when it entered the log."""
+    draft.members = tuple(map(member_from_proto, command.members))
+    draft.changes.append(MembersChanged())
+    names = (each.id if each.is_voter else f"{each.id} (learner)" for each in draft.members)
+    draft.record("master", "cluster", f"the masters are {', '.join(names)}")
 
 
 _TAG = bytes((0x82, 0x05))
-"""The wire tag of `Command.admit_master` (field 80), verified by a test."""
+_MEMBERS_TAG = bytes((0x8A, 0x05))
+"""The wire tags of `Command.admit_master` and `set_members` (fields 80 and 81), verified by tests."""
 
 
 def admission(payload: bytes) -> tuple[str, str] | None:
     """Return (master id, disk id) of a serialized AdmitMaster. Other commands return None, usually without parsing."""
     if _TAG not in payload:
         return None
-    try:
-        command = command_pb2.Command.FromString(payload)
-    except DecodeError:
-        return None
-    if command.WhichOneof("operation") != "admit_master":
-        return None
-    admitted = command.admit_master
+    admitted = _parse(payload).admit_master
     return (admitted.master_id, admitted.disk_id) if admitted.master_id and admitted.disk_id else None
+
+
+def members_in(payload: bytes) -> Members:
+    """Return the masters of a serialized SetMembers. Other commands return none, usually without parsing."""
+    return tuple(map(member_from_proto, _parse(payload).set_members.members)) if _MEMBERS_TAG in payload else ()
+
+
+def _parse(payload: bytes) -> command_pb2.Command:
+    try:
+        return command_pb2.Command.FromString(payload)
+    except DecodeError:
+        return command_pb2.Command()

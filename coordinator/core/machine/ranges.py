@@ -14,8 +14,8 @@ REPLICAS_MAX = 7
 
 
 def _check_settings(settings: ClusterSettings) -> None:
-    if not 1 <= settings.replicas <= REPLICAS_MAX:
-        raise Refused(RefusalReason.INVALID, f"replicas = {settings.replicas} is out of range; use 1 to {REPLICAS_MAX}")
+    if not 1 <= (replicas := max(settings.replicas, settings.replicas_max)) <= REPLICAS_MAX:
+        raise Refused(RefusalReason.INVALID, f"replicas = {replicas} is out of range; use 1 to {REPLICAS_MAX}")
 
 
 def _put_settings(draft: Draft, settings: ClusterSettings) -> None:

@@ -18,6 +18,8 @@ from coordinator.common.model import AdmittedMaster, WallMs
 from coordinator.common.model.codec import (
     event_from_proto,
     event_to_proto,
+    member_from_proto,
+    member_to_proto,
     move_from_proto,
     move_to_proto,
     node_from_proto,
@@ -69,6 +71,7 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         next_shard_id=state.next_shard_id,
         next_move_id=state.next_move_id,
         next_event_sequence=state.next_event_sequence,
+        members=map(member_to_proto, state.members),
         masters=[
             snapshot_pb2.AdmittedMaster(
                 id=master.id,
@@ -195,6 +198,7 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         next_shard_id=message.next_shard_id,
         next_move_id=message.next_move_id,
         next_event_sequence=message.next_event_sequence,
+        members=tuple(map(member_from_proto, message.members)),
         masters=Map((master.id, master) for master in masters),
         move_of_shard=Map((shard_id, move.id) for move in moves for shard_id in move.shard_ids),
     )

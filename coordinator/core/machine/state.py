@@ -16,7 +16,17 @@ from typing import Any, Generic, TypeVar
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2
-from coordinator.common.model import NEVER_MS, AdmittedMaster, ClusterSettings, LogRecord, Move, Node, Shard, WallMs
+from coordinator.common.model import (
+    NEVER_MS,
+    AdmittedMaster,
+    ClusterSettings,
+    LogRecord,
+    Members,
+    Move,
+    Node,
+    Shard,
+    WallMs,
+)
 from coordinator.core.machine.shard_index import ShardIndex
 
 Row = TypeVar("Row")
@@ -47,7 +57,9 @@ class State:
     ended_moves: Map[int, Move] = field(default_factory=Map)
     """The latest moves that ended, by id; bounded."""
     masters: Map[str, AdmittedMaster] = field(default_factory=Map)
-    """Masters whose disk was replaced, by id."""
+    """Masters whose disk was admitted after bootstrap, by id."""
+    members: Members = ()
+    """The masters. Empty until they first change; they are then the configured ones, and all vote."""
     events: Map[int, LogRecord] = field(default_factory=Map)
     """The event log by sequence number; bounded, without gaps."""
     results: Map[str, CachedResult] = field(default_factory=Map)
@@ -101,6 +113,11 @@ class SettingsChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class MembersChanged:
+    """A master was added, removed, promoted or demoted."""
+
+
+@dataclass(frozen=True, slots=True)
 class RowChanged(Generic[Row]):
     """A row of a feature table was created (`before` is None), updated, or deleted (`after` is None)."""
 
@@ -108,7 +125,7 @@ class RowChanged(Generic[Row]):
     after: Row | None
 
 
-Change = NodeChanged | ShardChanged | MoveChanged | RowChanged[Any] | SettingsChanged
+Change = NodeChanged | ShardChanged | MoveChanged | RowChanged[Any] | SettingsChanged | MembersChanged
 """A command's effect on one object."""
 
 

@@ -29,6 +29,7 @@ from dataclasses import replace
 
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import MoveKind, Node, NodeState, WallMs
+from coordinator.core.machine.replica_count import settings_for
 from coordinator.core.machine.state import State
 from coordinator.core.placement.balance import balance
 from coordinator.core.placement.initial import assign_new_shards
@@ -115,7 +116,9 @@ class Planner:
         draining = replace(node, drain_requested=True)
         if node.state is NodeState.ACTIVE:
             draining = replace(draining, state=NodeState.DRAINING)
-        plan, projection = self._plan(replace(state, nodes=state.nodes.set(node_id, draining)), now_ms)
+        nodes = state.nodes.set(node_id, draining)
+        settings = settings_for(state.settings, nodes.values(), state.shards.values())
+        plan, projection = self._plan(replace(state, nodes=nodes, settings=settings), now_ms)
         problems = list(projection.refusals.about(node_id))
         others = [other.id for other in projection.nodes.values() if other.may_receive and not is_draining(other)]
         below = [

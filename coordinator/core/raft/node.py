@@ -21,8 +21,8 @@ from pathlib import Path
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import MasterSettings, RaftSettings
-from coordinator.common.model import Clock
-from coordinator.common.model.errors import ConfigError, NotLeader
+from coordinator.common.model import Clock, Member, Members
+from coordinator.common.model.errors import ConfigError, MasterRemoved, NotLeader
 from coordinator.common.tls.credentials import Credentials
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.raft.interface import Listeners, Machine, PeerProgress, RaftStatus
@@ -92,6 +92,7 @@ class RaftNode:
         rng: random.Random | None = None,
         credentials: Credentials | None = None,
         factories: Factories | None = None,
+        masters_changed: bool = False,
     ) -> None:
         """Validate the settings and load the certificate, without opening the log or any socket.
 
@@ -107,6 +108,8 @@ class RaftNode:
         if bind := next(master.peer_bind for master in masters if master.id == self_id):
             own = parse_address(self_id, bind)
         self.self_id = self_id
+        self._configured = masters
+        self._masters_changed = masters_changed
         self._cluster_name = cluster_name
         self._directory = directory
         self._settings = settings
@@ -174,7 +177,7 @@ class RaftNode:
         directory, machine = self._directory, self._machine
         directory.mkdir(parents=True, exist_ok=True)
         identity = self._factories.identity(directory)
-        identity.set_masters([self.self_id, *self._transport.nodes])
+        identity.set_masters([self.self_id, *self._transport.nodes], have_changed=self._masters_changed)
         executor = self._factories.executor(f"snapshot-{self.self_id}")
         snapshots = self._factories.snapshots(directory, executor, machine.encode, machine.decode)
         snapshots.on_written = self._wake_from_thread
@@ -229,7 +232,8 @@ class RaftNode:
         if isinstance(error, OSError):
             error = DiskFailed(self._directory, error)
         if not self._fatal.done():
-            log.critical("%s: Raft node stopped: %s", self.self_id, error)
+            level = logging.INFO if isinstance(error, MasterRemoved) else logging.CRITICAL
+            log.log(level, "%s: Raft node stopped: %s", self.self_id, error)
             self._fatal.set_exception(error)
             self._halt()
             self._closing = self._loop.create_task(self._transport.close())
@@ -240,6 +244,18 @@ class RaftNode:
     def state(self) -> State:
         """The locally applied state. Empty before `start`."""
         return self._consensus.state if self._consensus else self._last_state
+
+    @property
+    def members(self) -> Members:
+        """The latest list of masters in the local log, which may not be committed yet."""
+        if self._consensus and (members := self._consensus.voters.members):
+            return members
+        moved = {id: each.peer_address for id, each in self.state.masters.items()}
+        return tuple(
+            Member(each.id, each.grpc_address, moved.get(each.id) or each.peer_address, each.http_address)
+            for each in self._configured
+            if self._components is None or each.id in self._components.voter_identity.identity.masters
+        )
 
     @property
     def is_leader(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.common.model import WallMs
@@ -14,8 +14,8 @@ RESOURCES = ("cpu", "memory", "disk")
 class MasterReports:
     """A master polls only the leader that it follows, so a poll also shows that it takes part in Raft."""
 
-    def __init__(self, master_ids: Iterable[str], silence_s_max: float) -> None:
-        self._ids = sorted(master_ids)
+    def __init__(self, master_ids: Callable[[], Collection[str]], silence_s_max: float) -> None:
+        self._master_ids = master_ids
         self._silence_s_max = silence_s_max
         self._reports: dict[str, tuple[float, GetLatestFramesRequest]] = {}
         self._leading_since_s: float | None = None
@@ -24,7 +24,7 @@ class MasterReports:
 
     def on_report(self, report: GetLatestFramesRequest, now_s: float, now_ms: WallMs) -> None:
         """Store a master's report, which may be the leader's own."""
-        if report.master_id not in self._ids:
+        if report.master_id not in self._master_ids():
             return
         if report.is_stopping:
             self.stopped_ms[report.master_id] = now_ms
@@ -46,12 +46,13 @@ class MasterReports:
         if self._leading_since_s is None:
             self._leading_since_s = now_s
         heard_s = now_s - self._silence_s_max
-        recent = {name: report for name, (at_s, report) in self._reports.items() if at_s >= heard_s}
-        if len(recent) < len(self._ids) and self._leading_since_s >= heard_s:
+        ids = sorted(self._master_ids())
+        recent = {name: report for name, (at_s, report) in self._reports.items() if at_s >= heard_s and name in ids}
+        if len(recent) < len(ids) and self._leading_since_s >= heard_s:
             return {}  # The followers have not had time to report to this leader.
         missing = [
             f"master {name} {'does not vote' if name in recent else 'does not respond'}"
-            for name in self._ids
+            for name in ids
             if name not in recent or recent[name].is_learner
         ]
         found = {"masters_unavailable": (float(len(missing)), format_names(missing))}

@@ -73,7 +73,7 @@ class Monitor:
         self._has_unwritten = asyncio.Event()
         self._recent = {scope: frames.RecentFrames(scope) for scope in SCOPES}
         silence_s = STALE_REPORTS * master.config.monitoring.interval_s + CALL_TIMEOUT_S
-        self.masters = MasterReports({master.self_id, *(each.id for each in master.config.masters)}, silence_s)
+        self.masters = MasterReports(lambda: {master.self_id, *(each.id for each in master.config.masters)}, silence_s)
         self._master_notes: dict[str, str] = {}
         self._host = metrics_pb2.GetLatestFramesRequest()
         self._directory = Path(master.config.data_directory) / master.self_id

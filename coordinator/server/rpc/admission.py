@@ -33,6 +33,7 @@ HEADROOM = {
     **dict.fromkeys(("ListShards", "ListNodes", "GetCatalog", "RegisterApp", "GetQuotaPolicy", "SyncTokens"), 2),
     # An operator needs these to diagnose and end the overload.
     **dict.fromkeys(("GetStatus", "ListMasters", "TransferLeadership", "ReplaceMaster"), 4),
+    **dict.fromkeys(("AddMaster", "RemoveMaster"), 4),
     # A flood must not hide a live master, or delay the revocation of its sender. A batch is admitted call by call.
     **dict.fromkeys(("GetMaster", "Check", "GetAccessPolicy", "RevokeCertificates", "CallBatch"), 16),
 }

@@ -59,11 +59,12 @@ class _CommandGroup:
     results: asyncio.Task[list[command_pb2.CommandResult]] | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MasterContext:
     """The interface between a master and its services."""
 
     config: ClusterConfig
+    """See `Master.config`."""
     self_id: str
     raft: RaftNode
     clock: Clock
@@ -96,8 +97,13 @@ class MasterContext:
 
     @property
     def is_learner(self) -> bool:
-        """Whether this master waits to be given a vote."""
-        return str(self.raft.status().role) == "learner"
+        """Whether this master waits for an operator to give it a vote."""
+        return str(self.raft.status().role) == "learner" and not self.is_standby
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether this master has joined and is not a voter yet."""
+        return any(each.id == self.self_id and not each.is_voter for each in self.raft.members)
 
     @property
     def me(self) -> MasterSettings:

@@ -3,8 +3,7 @@
 A forwarded call keeps the caller's deadline and carries the metadata `coordinator-forwarded: <id>`. A non-leader
 rejects such a call with NotLeader instead of forwarding it again, which prevents loops.
 
-Each master keeps one channel to every other master. The set of masters is fixed, so channels live as long as the
-daemon.
+Each master keeps one channel to every other master. Channels live as long as the daemon.
 """
 
 from __future__ import annotations
@@ -35,32 +34,33 @@ Response = TypeVar("Response")
 class MasterChannels:
     """Channels to the other masters, opened when first used."""
 
-    def __init__(self, config: ClusterConfig, credentials: Credentials | None) -> None:
+    def __init__(self, config: Callable[[], ClusterConfig], credentials: Credentials | None) -> None:
         self._credentials = credentials
-        self._addresses = {master.id: master.grpc_address for master in config.masters}
+        self._config = config
         self._channels: dict[str, aio.Channel] = {}
+        """By address."""
         self._generation = 0
         self._retired: list[aio.Channel] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
 
     def address(self, master_id: str) -> str:
         """Return a master's gRPC host:port, or an empty string for an unknown id."""
-        return self._addresses.get(master_id, "")
+        return next((each.grpc_address for each in self._config().masters if each.id == master_id), "")
 
     def cluster(self, master_id: str) -> cluster_pb2_grpc.ClusterServiceAsyncStub:
         """Return a ClusterService stub for a master."""
         return cluster_pb2_grpc.ClusterServiceStub(self.channel(master_id))
 
     def channel(self, master_id: str) -> aio.Channel:
-        """Return the channel to a master."""
+        """Return the channel to a master. Raises Unreachable if this one has not heard of it."""
         if self._credentials and (generation := self._credentials.generation()) != self._generation:
             self._retired += self._channels.values()
             self._channels, self._generation = {}, generation
-        channel = self._channels.get(master_id)
-        if channel is None:
-            channel = open_channel(self._addresses[master_id], channel_options(), self._credentials)
-            self._channels[master_id] = channel
-        return channel
+        if not (address := self.address(master_id)):
+            raise Unreachable(f"the address of master {master_id} is not known yet; try again")
+        if address not in self._channels:
+            self._channels[address] = open_channel(address, channel_options(), self._credentials)
+        return self._channels[address]
 
     async def close(self) -> None:
         """Close all channels."""

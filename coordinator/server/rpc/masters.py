@@ -1,4 +1,4 @@
-"""ClusterService RPCs that manage the masters: leadership transfer, disk replacement and backup.
+"""ClusterService RPCs that manage the masters: leadership transfer, membership, disk replacement and backup.
 
 Any master can serve a backup. It reads its own state after a read barrier, so the backup includes every write
 acknowledged before the call. The immutable state is encoded in a throttled thread, like a snapshot. The response stream
@@ -12,9 +12,13 @@ from collections.abc import AsyncIterator, Callable
 
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2
-from coordinator.common.config.addresses import check_address
+from coordinator.api.v1.access_types_pb2 import Revocation
+from coordinator.common.config.addresses import check_address, is_loopback
+from coordinator.common.config.loader import validate, with_masters
 from coordinator.common.model import AdmittedMaster
-from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.common.model.codec import member_from_proto
+from coordinator.common.model.errors import ConfigError, InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.common.tls.certificates import Role
 from coordinator.core.machine.backup import encode_backup
 from coordinator.core.raft.interface import encode_throttled
 from coordinator.core.serving import Call
@@ -80,6 +84,36 @@ class ClusterMasters:
                     raise
             await asyncio.sleep(LEADER_POLL_S / 4)
 
+    # Membership
+
+    async def AddMaster(self, request: cluster_pb2.AddMasterRequest, context: Call) -> cluster_pb2.AddMasterResponse:
+        async def handle_locally() -> cluster_pb2.AddMasterResponse:
+            member, config = member_from_proto(request.member), self._master.config
+            if member.id.casefold() in map(str.casefold, self._master.raft.state.nodes):
+                raise InvalidRequest(f"the id {member.id} is taken by a worker; use another")
+            if is_loopback(member.peer_address) != is_loopback(self._master.me.peer_address):
+                addresses = f"{member.peer_address} and {self._master.me.peer_address}"
+                raise InvalidRequest(f"masters at {addresses} cannot reach each other; neither may be on loopback")
+            try:
+                validate(with_masters(config, (*config.masters, member), self._master.self_id))
+            except ConfigError as error:
+                raise InvalidRequest(f"cannot add master {member.id}: {error}") from None
+            await self._parts.driver.membership.add(member)
+            return cluster_pb2.AddMasterResponse()
+
+        return await self._parts.forwarder.answer(context, handle_locally, "AddMaster", request)
+
+    async def RemoveMaster(
+        self, request: cluster_pb2.RemoveMasterRequest, context: Call
+    ) -> cluster_pb2.RemoveMasterResponse:
+        async def handle_locally() -> cluster_pb2.RemoveMasterResponse:
+            await self._parts.driver.membership.remove(request.master_id)
+            revocation = Revocation(role=Role.MASTER.value, id=request.master_id)
+            await self._master.submit(command_pb2.Command(revoke_certificates=revocation), "", context)
+            return cluster_pb2.RemoveMasterResponse()
+
+        return await self._parts.forwarder.answer(context, handle_locally, "RemoveMaster", request)
+
     # Disk replacement
 
     async def ReplaceMaster(
@@ -103,6 +137,8 @@ class ClusterMasters:
         raft, id = self._master.raft, request.master_id
         if id == self._master.self_id:
             raise Refused(RefusalReason.PRECONDITION, f"cannot replace {id}: it is the leader, so its disk is in use")
+        if request.peer_address and raft.state.members:
+            raise Refused(RefusalReason.PRECONDITION, f"to move {id}, remove it and add it at its new address")
         before = raft.state.masters.get(id)
         old_address = before.peer_address if before is not None else ""
         if request.peer_address:

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.common.config.loader import shared_digest
+from coordinator.common.config.settings import MasterSettings
 from coordinator.common.model import Node, Shard, key_hash
 from coordinator.common.model.codec import (
     event_to_proto,
@@ -89,6 +90,7 @@ class ClusterReads:
             masters=masters,
             now_ms=self._master.clock.wall_ms(),
             replicas_in_file=self._master.config.placement.replicas,
+            min_in_sync=self._master.config.state.min_in_sync,
             uses_discovery=discovery.backend == "consul",
             healthy=view.ids if view.known else None,
             discovery_refusal=view.refusal,
@@ -114,12 +116,11 @@ class ClusterReads:
 
     async def _masters(self) -> list[cluster_pb2.Master]:
         """Fetch the status of all masters concurrently. Unreachable masters are included with their error."""
-        return list(await asyncio.gather(*(self._master_status(master.id) for master in self._master.config.masters)))
+        return list(await asyncio.gather(*(self._master_status(master) for master in self._master.config.masters)))
 
-    async def _master_status(self, master_id: str) -> cluster_pb2.Master:
-        if master_id == self._master.self_id:
+    async def _master_status(self, settings: MasterSettings) -> cluster_pb2.Master:
+        if (master_id := settings.id) == self._master.self_id:
             return self._local_status()
-        settings = self._master.master(master_id)
         try:
             status = await self._parts.channels.get_master(master_id)
             own_id = self._master.raft.cluster_id
@@ -133,6 +134,7 @@ class ClusterReads:
                 http_address=settings.http_address,
                 peer_address=settings.peer_address,
                 role="unreachable",
+                is_standby=any(each.id == master_id and not each.is_voter for each in self._master.raft.members),
                 problem=str(error),
             )
 
@@ -146,6 +148,7 @@ class ClusterReads:
             http_address=settings.http_address,
             peer_address=settings.peer_address,
             role=str(status.role),
+            is_standby=self._master.is_standby,
             leader_id=self._master.leader_id,
             term=status.term,
             commit_index=status.commit_index,
@@ -238,6 +241,7 @@ class ClusterReads:
         if request.with_addresses:
             holders = (node for node in state.nodes.values() if not node.is_stateless or shards_naming(state, node.id))
             response.addresses.update({node.id: node.grpc_address for node in holders})
+            response.masters.extend(member.grpc_address for member in state.members)
         control = self._parts.driver.control
         if request.with_stats and control is not None:
             async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):

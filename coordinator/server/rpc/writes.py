@@ -192,7 +192,7 @@ class ClusterWrites:
         if request.HasField("cron_paused"):
             settings.cron_paused = request.cron_paused
         if request.HasField("replicas"):
-            settings.replicas = request.replicas
+            setattr(settings, "replicas_max" if settings.replicas_max else "replicas", request.replicas)
             needed = self._master.config.state.min_in_sync
             if request.replicas < needed:
                 raise Refused(

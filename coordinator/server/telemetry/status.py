@@ -42,6 +42,8 @@ class StatusInputs:
     now_ms: WallMs
     replicas_in_file: int | None = None
     """The configured [placement] replicas, which applies only at bootstrap."""
+    min_in_sync: int = 1
+    """The configured [state] min_in_sync."""
     uses_discovery: bool = False
     """True where Consul has to report a worker healthy before it is admitted."""
     healthy: frozenset[str] | None = None
@@ -93,6 +95,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
         if not shard.is_initialized or shard.restoring_from or shard.recovery or is_unavailable(shard, state)
     )
     response.shards_unavailable = len(unserved)
+    _fill_failures_survived(response, state, inputs)
     response.moves = len(state.moves)
     response.cluster_version = state.cluster_version
     for part in server_parts():
@@ -103,6 +106,16 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
     response.notes.extend(_confinement_gaps(state, inputs))
+
+
+def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
+    voters = [master for master in inputs.masters if not master.is_standby]
+    voting = sum(master.role not in ("unreachable", "learner") for master in voters)
+    response.master_failures_survived = max(0, voting - (len(voters) // 2 + 1))
+    copies = [sum(state.nodes[name].is_serving for name in shard.in_sync) for shard in shards_with_problems(state)]
+    response.copies_min = min([state.settings.replicas, *copies]) if state.shards else 0
+    needed = max(inputs.min_in_sync, state.settings.min_in_sync)
+    response.worker_failures_survived = max(0, response.copies_min - needed)
 
 
 def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
@@ -139,8 +152,9 @@ def _restarts(state: State, inputs: StatusInputs) -> list[str]:
 
 def _restarting_masters(inputs: StatusInputs) -> list[cluster_pb2.Master]:
     """Return the master that is restarting, if it is the only one missing and the rest have a quorum."""
-    missing = [master for master in inputs.masters if master.role in ("unreachable", "learner")]
-    is_routine = len(missing) == 1 and len(inputs.masters) > 2
+    voters = [master for master in inputs.masters if not master.is_standby]
+    missing = [master for master in voters if master.role in ("unreachable", "learner")]
+    is_routine = len(missing) == 1 and len(voters) > 2
     return missing if is_routine and is_restarting(missing[0].stopped_unix_ms, inputs.now_ms) else []
 
 
@@ -175,6 +189,12 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     ]
     found = [
         *group_by_cause(_node_problems(state, inputs), state.nodes),
+        *(
+            f"master {master.id} has no vote yet and is unreachable; start it, or run `clusterctl masters remove "
+            f"{master.id}`"
+            for master in inputs.masters
+            if master.is_standby and master.role == "unreachable"
+        ),
         *replication,
         *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
         *_source_problems(state, inputs),
@@ -193,6 +213,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
 
 
 def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
+    masters = [master for master in masters if not master.is_standby]
     unreachable = [master for master in masters if master.role == "unreachable"]
     # Learners are normal before bootstrap and need no action.
     learners = [master for master in masters if master.role == "learner" and is_bootstrapped]
@@ -523,7 +544,7 @@ def _certificate_problems(state: State, inputs: StatusInputs) -> list[str]:
 
 
 def _replica_problems(state: State, inputs: StatusInputs) -> list[str]:
-    wanted, in_file = state.settings.replicas, inputs.replicas_in_file
+    wanted, in_file = state.settings.replicas_max or state.settings.replicas, inputs.replicas_in_file
     if in_file in (None, wanted):
         return []
     return [

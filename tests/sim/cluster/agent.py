@@ -11,7 +11,7 @@ from coordinator.api.v1 import session_pb2, state_pb2, types_pb2
 from coordinator.common.config.settings import MasterSettings, StateSettings
 from coordinator.common.discovery.embedded import EmbeddedDiscovery
 from coordinator.common.model import Monotonic
-from coordinator.common.rpc.digests import LeaderDigests
+from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
@@ -107,7 +107,7 @@ class Agent:
                 lambda: 0,
                 HistogramReporter(worker, []),
             ),
-            digests=LeaderDigests(),
+            masters=Masters(["unused:1"], timeout_s=1.0),
             credentials=None,
         )
 

@@ -173,7 +173,7 @@ class Checks:
         expected, applied = self.state_of_log()
         validate(expected)
         encoded = encode_snapshot(expected)
-        for master in self._world.masters.values():
+        for master in self._world.members():
             assert master.consensus is not None
             if encode_snapshot(master.consensus.state) != encoded:
                 raise Violation(f"the state of {master.id} is not what the committed entries give")

@@ -85,6 +85,9 @@ class Master:
         self.world = world
         self.id = id
         self.rng = rng
+        self.configured = world.ids
+        """The masters in its configuration file."""
+        self.masters_changed = False
         self.rate = 1.0
         """Seconds on its clock per second of true time."""
         self.clock_offset_s = rng.uniform(100.0, 10_000.0)
@@ -313,7 +316,8 @@ class Master:
         world = self.world
         return RaftNode(
             self_id=self.id,
-            masters=tuple(MasterSettings(id, f"{id}:1", f"{id}:2", f"{id}:3") for id in world.ids),
+            masters=tuple(MasterSettings(id, f"{id}:1", f"{id}:2", f"{id}:3") for id in self.configured),
+            masters_changed=self.masters_changed,
             cluster_name="sim",
             directory=self.disk.path,
             settings=world.settings,

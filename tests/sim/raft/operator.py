@@ -66,7 +66,7 @@ class Operator:
             elif own.is_voter and wanted not in ("", own.disk_id):
                 master.swap_disks()
                 master.start()
-            elif own.is_voter and not voters.has_pending_admission:
+            elif own.is_voter and not voters.has_pending_change:
                 if master.consensus is not None:
                     world.note(f"{master.id} votes with the disk {own.disk_id}")
                     self.replaced += own.disk_id == wanted

@@ -50,6 +50,8 @@ LIVE_S_MAX = 3.0
 """Time limit after the last fault for electing a leader and committing a write."""
 EQUAL_S_MAX = 4.0
 """Further time limit for all masters to apply everything. It starts once slow disks have finished their work."""
+SETTLE_S_MAX = 10.0
+"""Time limit for finishing the changes of the masters that were begun."""
 CHUNK_BYTES = 700
 """Small, so that a snapshot takes several chunks."""
 TRACE_LINES = 150
@@ -166,6 +168,17 @@ class World:
         ]
         return self.masters[max(leading)[1]] if leading else None
 
+    def members(self) -> list[Master]:
+        """Return the masters that belong to the cluster."""
+        return list(self.masters.values())
+
+    def heal(self) -> None:
+        """Stop whatever a subclass does besides the faults."""
+
+    def is_settled(self) -> bool:
+        """Return whether no change of the masters is outstanding."""
+        return True
+
     # Running
 
     def commit(self, command: command_pb2.Command, seconds: float) -> int:
@@ -203,6 +216,7 @@ class World:
         faults = Faults(self, random.Random(f"{self.seed} faults"))
         faults.play()
         self.note("everything is healed")
+        self.heal()
         faults.heal()
         healed_s = self.now_s
         # A slow disk must first finish the work it began, which can be hundreds of syncs of tiny segments.
@@ -210,6 +224,8 @@ class World:
         self.commit(command_pb2.Command(request_id="live", cause="live", barrier=command_pb2.Barrier()), LIVE_S_MAX)
         self.note(f"committed {self.now_s - healed_s:.2f} s after the last fault")
         self.run_until(self.now_s + 0.5)
+        if not self.run_until(max(self.now_s, through_s) + SETTLE_S_MAX, self.is_settled):
+            raise Violation(f"the masters do not settle within {SETTLE_S_MAX:g} s: {self._show_masters()}")
         for client in clients:
             client.is_stopped = True
         if not self.run_until(max(self.now_s, through_s) + EQUAL_S_MAX, self._all_equal):
@@ -220,10 +236,11 @@ class World:
         self.checks.finish(self.ledger.acknowledged, self.ledger.denied, self.ledger.history, INITIAL)
 
     def _all_equal(self) -> bool:
-        if any(master.consensus is None for master in self.masters.values()):
+        members = self.members()
+        if any(master.consensus is None for master in members):
             return False
-        applied = {master.consensus and master.consensus.applied_index for master in self.masters.values()}
-        last = {master.journal[-1][1] for master in self.masters.values()}
+        applied = {master.consensus and master.consensus.applied_index for master in members}
+        last = {master.journal[-1][1] for master in members}
         return len(applied) == 1 and applied == last and self.operator.replacing is None
 
     def _show_masters(self) -> str:

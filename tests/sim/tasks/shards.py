@@ -38,7 +38,7 @@ class Rows(MemoryShard):
 class Primary:
     """A `HostedShard`. `commit` adds a record to the cluster's history, and returns its version."""
 
-    shard_id, in_sync_count, restoring_from, is_primary = 1, 3, "", True
+    shard_id, in_sync_count, min_in_sync, restoring_from, is_primary = 1, 3, 0, "", True
 
     def __init__(self, worker: Process, lo: int, hi: int, rows: Rows, commit: Callable[[Effects], int]) -> None:
         self.worker, self.lo, self.hi = worker, lo, hi

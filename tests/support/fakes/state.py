@@ -109,6 +109,7 @@ class FakeShard:
         self.has_handed_off = False
         self.restoring_from = ""
         self.in_sync_count = 2
+        self.min_in_sync = 0
         self.has_lease = True
         self.age_s: float | None = 0.0
         self.is_held = False

@@ -135,7 +135,7 @@ class Clocks:
     """Tracks the peers' wall clocks. Every `now_s` argument is local monotonic time (`engine.now_s`)."""
 
     def __init__(self, peer_ids: Iterable[str], settings: RaftSettings, wall_ms: Callable[[], WallMs]) -> None:
-        self._peer_ids = tuple(sorted(peer_ids))
+        self.peer_ids = tuple(sorted(peer_ids))
         self._settings = settings
         self._wall_ms = wall_ms
         self._sample_ttl_s = max(SAMPLE_TTL_S, 3 * settings.election_timeout_s_max)
@@ -187,7 +187,7 @@ class Clocks:
         interval = Interval(earliest_s, earliest_s + max(0.0, round_trip_s) + RESOLUTION_S)
         self.observe(peer_id, interval, now_s)
         for other in reading.others:
-            if other.id in self._peer_ids and other.id != peer_id:
+            if other.id in self.peer_ids and other.id != peer_id:
                 offset_s, uncertainty_s = other.offset_us / 1e6, other.uncertainty_us / 1e6
                 relayed = Interval(
                     interval.low_s + offset_s - uncertainty_s, interval.high_s + offset_s + uncertainty_s
@@ -208,7 +208,7 @@ class Clocks:
         """Return each peer's wall clock minus the local one, by id, omitting expired samples."""
         wall_offset_s = self.wall_offset_s(now_s)
         result = {}
-        for id in self._peer_ids:
+        for id in self.peer_ids:
             known = self._samples.get(id)
             if known is not None and now_s - known.at_s < self._sample_ttl_s:
                 drift_s = max(0.0, now_s - known.at_s) * DRIFT

@@ -18,20 +18,21 @@ Rules:
 7. An entry is committed once it is on disk on a majority. Each step starts with one fsync for everything received since
    the previous step (group commit). Only then are acknowledgements sent and counted, including the leader's own. The
    leader sends appends before it syncs, so that all disks write in parallel.
-8. elections.py governs campaigns, votes and the lease. voters.py decides which disks count.
+8. elections.py governs campaigns, votes and the lease. voters.py decides which masters and disks count.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 
 from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import RaftSettings
-from coordinator.common.model import WallMs
+from coordinator.common.model import Members, WallMs
 from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.raft.protocol.append_rules import adjust_append
@@ -98,6 +99,9 @@ class Consensus:
         self._leader_commit_index = 0
         self._has_caught_up = False
         self._others = others = [transport.nodes[id] for id in sorted(transport.nodes)]
+        """The other voters. Shared with `elections`, so it is updated in place."""
+        self._followed: tuple[Members, bool, int] | None = None
+        """The inputs of the last `_follow_members`."""
         self._pending_responses: list[tuple[Node, Message]] = []
         """Responses held back until the next fsync."""
         self._request_sent_us = 0
@@ -106,13 +110,32 @@ class Consensus:
         """`sent_at_us` of the latest append or snapshot chunk accepted from a leader."""
         outbox = Outbox(self._transport, lambda: self.elections.is_transfer)
         self._engine = SyncEngine(self, transport.self_id, others, settings, outbox, rng.getrandbits(62))
-        self.voters = Voters(transport.self_id, membership or Membership(), journal, transport.disk_of)
+        membership = membership or Membership()
+        membership = replace(membership, initial=membership.initial or (transport.self_id, *transport.nodes))
+        self.voters = Voters(transport.self_id, membership, journal, transport.disk_of)
         self.elections = Elections(self._engine, others, settings, self._protections, self.voters, self._transport)
         self.replication = Replication(self._engine, journal, snapshots, self._transport, settings)
         self._batcher = Batcher()
-        self._is_admission_queued = False
         self._load_storage()
         self.voters.applied(self.state, self.applied_index)
+        self._follow_members()
+
+    def _follow_members(self) -> None:
+        """Count and replicate according to the log's latest list of masters (voters.py, rule 4)."""
+        members, is_pending, known = self.voters.members, self.voters.has_pending_change, self._transport.nodes
+        if self._followed == (inputs := (members, is_pending, len(known))):
+            return
+        self._followed, own = inputs, self._transport.self_id
+        if is_pending and members and self.is_raft_leader:
+            self._make_durable()
+        voters = self.voters.voters_in(members)
+        listed = {*voters, *(each.id for each in members)} - {own}
+        # A removed master that is still connected gets the log, so that it learns of its removal.
+        receivers = [Node(id) for id in sorted(listed if is_pending else {*listed, *known})]
+        self._others[:] = [node for node in receivers if node.id in voters]
+        self._engine.set_peers(self._others, [Node(id) for id in {*listed, *known} - voters])
+        self.replication.receivers = receivers
+        self.elections.set_members(own in voters, listed)
 
     def _load_storage(self) -> None:
         """Load the persisted state, and replace PySyncObj's journal and serializer with ours."""
@@ -181,10 +204,10 @@ class Consensus:
 
     @property
     def role(self) -> str:
-        """One of "follower", "candidate" or "leader"; "learner" if the local disk is not a voter."""
+        """One of "follower", "candidate" or "leader"; "learner" if this master or its disk is not a voter."""
         return (
             ("follower", "candidate", "leader")[self._engine.role_number()]
-            if self.voters.is_active_voter
+            if self.voters.is_active_voter and self.elections.is_listed_voter
             else "learner"
         )
 
@@ -213,7 +236,7 @@ class Consensus:
     def tick_delay_s(self) -> float:
         """How long the next step can wait if nothing arrives."""
         period_s = self._settings.heartbeat_interval_s
-        if not self._others and self.is_ready_leader:
+        if not self._others and len(self.state.members) < 2 and self.is_ready_leader:
             return SOLE_TICK_S
         if self.leader_id is None or self.is_raft_leader:
             return period_s / 2
@@ -237,7 +260,8 @@ class Consensus:
     def stats(self, traffic: Traffic, queued_bytes: dict[str, int], proposals: int) -> RaftStats:
         """Combine the consensus counters with the given transport and proposal counters."""
         last = self._last_index
-        followers = self._others if self.is_raft_leader else ()
+        followers = self.replication.receivers if self.is_raft_leader else ()
+        listed = {each.id for each in self.voters.members} or self._transport.nodes
         return RaftStats(
             last_index=last,
             commit_index=self.commit_index,
@@ -249,7 +273,7 @@ class Consensus:
             traffic=traffic,
             proposals=proposals,
             queued_bytes=queued_bytes,
-            peer_lag={node.id: last - self.replication.match_index(node) for node in followers},
+            peer_lag={node.id: last - self.replication.match_index(node) for node in followers if node.id in listed},
             snapshot=self._snapshots.stats,
             clocks=self.elections.clock_guard.clocks.stats(now_s()),
         )
@@ -263,9 +287,11 @@ class Consensus:
         """Do all work that is due: sync, respond, campaign, commit, apply, append and send."""
         self._install_received()
         self._make_durable()
+        self._follow_members()
         may_campaign = self.elections.advance()
         self.elections.clock_guard.transfer_if_skewed(self.transfer)
         self._engine.tick(may_campaign=may_campaign)
+        self._follow_members()
         if self.is_raft_leader:
             self.replicate(is_heartbeat=False)
             self._has_caught_up |= self.is_ready_leader
@@ -404,19 +430,21 @@ class Consensus:
         if is_forwarded and not is_command(command):
             return None
         entry = stamp(payload_of(command) if is_forwarded else command, self._wall_ms())
-        if self.voters.admission(entry) is not None:
-            # Allow one membership change at a time, and only after the leader has committed in its own term.
-            if not self.is_ready_leader or self._is_admission_queued or self.voters.has_pending_admission:
-                return None
-            self._is_admission_queued = True
+        if (is_forwarded or not self.is_raft_leader) and self.voters.is_change(entry):
+            return None  # Only a leader knows the state that a change starts from.
         self._batcher.proposed(now_s())
         if is_forwarded:
             self.replication.awaited_index = self._last_index + self._batcher.queued
         return entry
 
+    def may_append(self, entry: bytes) -> bool:
+        """Allow one change of the voters at a time, and only after the leader has committed in its own term."""
+        return not self.voters.is_change(entry) or (self.is_ready_leader and self.voters.may_append(entry))
+
     def connection_changed(self, node: Node) -> None:
         """Handle a peer connecting or disconnecting. Messages in flight are lost."""
         engine = self._engine
+        self._follow_members()
         self.replication.connection_changed(node)
         self.elections.connection_changed()
         if engine.leader() == node and not engine.isNodeConnected(node):
@@ -454,7 +482,6 @@ class Consensus:
 
     def on_queue_drained(self) -> None:
         """Record that all queued commands were appended or forwarded."""
-        self._is_admission_queued = False
         self._batcher.appended(self._last_index, now_s())
 
     def election_timeout_s(self) -> float:

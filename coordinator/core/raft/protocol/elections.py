@@ -27,7 +27,7 @@ Rules:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -108,6 +108,14 @@ class Elections:
         self._transfer_s = -math.inf
         self.is_transfer = False
         """Whether the next election was requested by the leader."""
+        self.is_listed_voter = True
+        """Whether the log's latest list of masters gives this one a vote."""
+
+    def set_members(self, is_listed_voter: bool, peer_ids: Iterable[str]) -> None:
+        """Handle a change of the masters. The caller has updated `others`."""
+        self.is_listed_voter = is_listed_voter
+        self.clock_guard.clocks.peer_ids = tuple(sorted(peer_ids))
+        self.connection_changed()
 
     # The lease
 
@@ -122,7 +130,7 @@ class Elections:
         if self._lease_term != term or self._transfer_term == term:
             return -math.inf
         needed = (len(self._others) + 1) // 2
-        latest = sorted(self._acked_sent_us.values(), reverse=True)
+        latest = sorted((at_us for node, at_us in self._acked_sent_us.items() if node in self._others), reverse=True)
         if len(latest) < needed:
             return -math.inf
         return latest[needed - 1] / 1e6 + self._lease_s
@@ -130,7 +138,7 @@ class Elections:
     def connection_changed(self) -> None:
         """Recompute the lease from the smallest election timeout. Masters can differ during a rolling change."""
         peer_timeouts_s = [self._links.election_timeout_s_min(str(node.id)) for node in self._others]
-        self._lease_s = LEASE_SHARE * min(self._settings.election_timeout_s_min, *peer_timeouts_s)
+        self._lease_s = LEASE_SHARE * min([self._settings.election_timeout_s_min, *peer_timeouts_s])
 
     def on_response(self, node: Node, sent_at_us: int) -> None:
         """Record a follower's response, in the current term, to the append sent at `sent_at_us`."""
@@ -180,7 +188,7 @@ class Elections:
             if self._transfer_term == engine.raftCurrentTerm and is_stuck:
                 engine.become_follower(engine.raftCurrentTerm)
             return False
-        if not self._voters.is_active_voter:
+        if not (self._voters.is_active_voter and self.is_listed_voter):
             if engine.has_election_due():
                 engine.postpone_election()
             return False

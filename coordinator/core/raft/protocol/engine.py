@@ -80,6 +80,9 @@ class Hooks(Protocol):
     def admit(self, command: bytes, *, is_forwarded: bool) -> bytes | None:
         """Return the log entry for a command, or None to reject it."""
 
+    def may_append(self, entry: bytes) -> bool:
+        """Return whether the leader may append a queued entry now."""
+
     def apply(self, command: bytes) -> command_pb2.CommandResult | None:
         """Apply the next committed entry."""
 
@@ -133,6 +136,13 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
             self._SyncObj__callErrCallback(FAIL_REASON.REQUEST_DENIED, callback)
         else:
             super()._applyCommand(entry, callback, None)
+
+    def _SyncObj__parseChangeClusterRequest(self, entry: bytes) -> bytes | None:
+        # These two let the leader check each entry just before it is appended. PySyncObj itself changes no members.
+        return entry if self._isLeader() else None
+
+    def _SyncObj__changeCluster(self, entry: bytes) -> bool:
+        return self._hooks.may_append(entry)
 
     def _SyncObj__setState(self, role: int) -> None:
         self.elections += role == CANDIDATE
@@ -210,6 +220,14 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLog = journal
         self._SyncObj__raftCurrentTerm = term
         self._SyncObj__votedForNodeId = voted_for
+
+    def set_peers(self, voters: list[Node], others: list[Node]) -> None:
+        """Set the peers whose votes and acknowledgements count, and the `others` that may receive the log."""
+        self._SyncObj__otherNodes, self._SyncObj__readonlyNodes = set(voters), set(others)
+        for node in (*voters, *others):
+            self._SyncObj__raftNextIndex.setdefault(node, self.last_entry()[0] + 1)
+            self._SyncObj__raftMatchIndex.setdefault(node, 0)
+            self._SyncObj__lastResponseTime.setdefault(node, now_s())
 
     def set_applied(self, index: int, *, has_snapshot: bool) -> None:
         """Mark the entries up to `index` as committed and applied, and optionally as covered by a snapshot."""
@@ -387,7 +405,7 @@ def _conf(settings: RaftSettings) -> Any:
         commandsWaitLeader=False,
         logCompactionMinEntries=max(2, settings.snapshot_entries),
         logCompactionMinTime=COMPACTION_S,
-        dynamicMembershipChange=False,
+        dynamicMembershipChange=True,
         useFork=False,
         journalFile=None,
         fullDumpFile=None,

@@ -38,7 +38,8 @@ class Replication:
         self._snapshots = snapshots
         self._transport = transport
         self._settings = settings
-        self._others = [transport.nodes[id] for id in sorted(transport.nodes)]
+        self.receivers: list[Node] = []
+        """The peers that are sent the log."""
         self._in_flight: dict[Node, int] = {}
         self._commit_sent: dict[Node, int] = {}
         self._commit_index = 0
@@ -108,7 +109,7 @@ class Replication:
             if now_s() >= self._committed_s + COMMIT_NOTIFY_DELAY_S
             else min(commit_index, self.awaited_index)
         )
-        for node in self._others:
+        for node in self.receivers:
             if not self._engine.isNodeConnected(node):
                 continue
             next_index = min(self._engine.next_index(node), last_index + 1)

@@ -14,13 +14,14 @@ from collections.abc import Mapping
 
 from coordinator.api.v1 import peer_pb2
 from coordinator.common.config.settings import RaftSettings
-from coordinator.common.model import AdmittedMaster
-from coordinator.common.model.errors import CorruptData
+from coordinator.common.model import AdmittedMaster, Members
+from coordinator.common.model.errors import CorruptData, MasterRemoved
 from coordinator.core.machine.state import State
 from coordinator.core.raft.interface import Machine, PeerProgress
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.voters import Membership
 from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.frames import ProtocolViolation
 from coordinator.core.raft.transport.peers import PeerTransport
 
@@ -37,6 +38,7 @@ class VoterIdentity:
         self._machine = machine
         self._consensus: Consensus | None = None
         self._state: State | None = None
+        self._members: Members = ()
         self._admitted: Mapping[str, AdmittedMaster] | None = None
         self._initial_disks: dict[str, str] = {}
         """Disk id of each peer at the time this master bootstrapped."""
@@ -46,8 +48,8 @@ class VoterIdentity:
     @property
     def membership(self) -> Membership:
         """The initial membership to pass to `Consensus`."""
-        machine = self._machine
-        return Membership(self.identity.disk_id, self.identity.is_voter, machine.admitted, machine.admission)
+        machine, own = self._machine, self.identity
+        return Membership(own.disk_id, own.is_voter, machine.admitted, machine.admission, tuple(own.masters))
 
     def attach(self, consensus: Consensus) -> None:
         """Start tracking `consensus`."""
@@ -57,7 +59,7 @@ class VoterIdentity:
             log.info(
                 "%s: data directory is new, starting as a learner; it becomes a voter when all masters are "
                 "connected with new directories, or when the leader admits it (automatically if it was present "
-                "at bootstrap, otherwise run `clusterctl masters replace %s`)",
+                "at bootstrap or is joining, otherwise run `clusterctl masters replace %s`)",
                 self._transport.self_id,
                 self._transport.self_id,
             )
@@ -104,11 +106,14 @@ class VoterIdentity:
     def update(self) -> None:
         """Track the applied state and promote this disk as soon as it is eligible. Call after every step.
 
-        Raises CorruptData if this disk was replaced.
+        Raises CorruptData if this disk was replaced, and MasterRemoved.
         """
         consensus = self._consensus
         if consensus is None:
             return
+        if (members := consensus.voters.members) != self._members:
+            self._members = members
+            self._transport.set_members([parse_address(each.id, each.peer_address) for each in members])
         if consensus.state is not self._state:
             self._state = consensus.state
             self._apply_state(consensus)
@@ -125,10 +130,13 @@ class VoterIdentity:
 
     def _apply_state(self, consensus: Consensus) -> None:
         self.identity.set_cluster_id(self._machine.cluster_id(consensus.state))
-        if other := consensus.voters.replaced_by:
-            if self.identity.is_voter and consensus.applied_index >= self.identity.voter_from:
-                own = f"the data directory of master {self._transport.self_id} (disk {self.identity.disk_id})"
+        if self.identity.is_voter and consensus.applied_index >= self.identity.voter_from:
+            self_id, members = self._transport.self_id, consensus.state.members
+            if other := consensus.voters.replaced_by:
+                own = f"the data directory of master {self_id} (disk {self.identity.disk_id})"
                 raise CorruptData(f"{own} was replaced by disk {other} (`clusterctl masters replace`); move it away")
+            if members and all(each.id != self_id for each in members):
+                raise MasterRemoved(f"master {self_id} was removed from the cluster; its data is no longer needed")
         admitted = self._machine.admitted(consensus.state)
         if admitted is self._admitted:
             return

@@ -1,8 +1,8 @@
-"""Decide which disk votes for each master.
+"""Decide which masters vote, and which disk votes for each.
 
-A quorum is always a majority of the configured masters. Only the disk (data directory) that represents a master can
-change. A lost disk takes its votes and acknowledgements with it, so its empty replacement must not vote until those can
-no longer matter.
+A quorum is a majority of the voters in the local log's latest list of masters (rule 4), or of the initial masters if it
+has none. Each master is represented by one disk (data directory). A lost disk takes its votes and acknowledgements with
+it, so its empty replacement must not vote until those can no longer matter.
 
 Rules:
 1. **Learner.** A disk has a random id and starts as a learner. It receives the log and responds, but does not vote or
@@ -11,12 +11,21 @@ Rules:
    any history (a term or an entry). Had this master ever voted or acknowledged, the recipient would have persisted a
    term first. So a majority of empty disks never elects a leader while a master with history may exist. A master that
    was present at bootstrap but connected to a peer too late is admitted by the leader (rule 3 and
-   coordinator/server/initial_voters.py).
+   membership.py).
 3. **Replacement.** An AdmitMaster command names a master's new disk. The old disk is revoked as soon as the entry is in
    a log, committed or not. A master with the entry ignores the old disk's votes and acknowledgements, unless the entry
    is later overwritten, and the old disk itself stops participating (Raft thesis 4.2.2). The new disk becomes a voter
    only after it applies the entry, and thus knows that it is committed. It abstains for the rest of that term. The
    current disk may be admitted again to change its address.
+4. **Changing the masters** (thesis 4.1). A SetMembers command takes effect as soon as it is in a log, and is undone if
+   it is overwritten. It changes at most one voter, so any majority of the old list meets any majority of the new. The
+   leader appends it only after committing an entry of its own term and every earlier change, and never gives up its own
+   vote. A master that is no voter in its own log does not campaign, but it does vote: it may not have heard of its
+   promotion yet. A master that stops campaigning must not have the longest log, or it would block elections. So the
+   leader syncs a change before it sends it, and sends a removal to the removed master only once it is committed.
+
+PySyncObj's own membership changes are not used. They are pickles, have no learners, and let a second change start
+before the first is committed. tests/unit/coordinator/core/raft/test_bare_pysyncobj.py shows the last.
 
 Why rule 3 is safe with 2f + 1 masters. The admission, in term T, is committed by f + 1 disks that include neither the
 old disk nor the new one.
@@ -30,7 +39,7 @@ old disk nor the new one.
 This is the argument for single-server changes in thesis 4.1. Revoking the old disk and promoting the new one are two
 changes, and the second happens only after the first is committed.
 
-At most one admission is pending at a time; otherwise enough disks could be revoked to lose the quorum permanently.
+At most one change of either kind is pending; otherwise enough disks could be revoked to lose the quorum permanently.
 Neither a sole master nor a majority can be replaced this way: restore a backup instead.
 """
 
@@ -39,7 +48,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from coordinator.common.model import AdmittedMaster
+from coordinator.common.model import AdmittedMaster, Members
+from coordinator.core.machine.masters import members_in
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of
 from coordinator.core.raft.storage.journal import Journal
@@ -63,15 +73,18 @@ class Membership:
     """Returns the masters whose disk was replaced, by id."""
     admission: Callable[[bytes], tuple[str, str] | None] = _no_admission
     """Returns `(master_id, disk_id)` for a serialized AdmitMaster command, and None for any other."""
+    initial: tuple[str, ...] = ()
+    """The masters at bootstrap. Empty for this one and the transport's peers."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Admission:
-    """An admission that is in the log but not yet applied."""
+class _Change:
+    """An admission or a list of masters that is in the log but not yet applied."""
 
     index: int
-    master_id: str
-    disk_id: str
+    master_id: str = ""
+    disk_id: str = ""
+    members: Members = ()
 
 
 class Voters:
@@ -86,13 +99,39 @@ class Voters:
         self._disk_of = disk_of
         self._state = State()
         self._applied_index = 0
-        self._pending: list[_Admission] = []
+        self._pending: list[_Change] = []
         self._scanned_index = 0
         self._scanned_truncations = journal.truncations
 
     def applied(self, state: State, index: int) -> None:
         """Record the state after applying the log up to `index`."""
         self._state, self._applied_index = state, index
+
+    @property
+    def members(self) -> Members:
+        """The latest list of masters in the local log, or none if they have never changed."""
+        self._scan()
+        for change in reversed(self._pending):
+            if change.members:
+                return change.members
+        return self._state.members
+
+    def voters_in(self, members: Members) -> set[str]:
+        """Return the ids of the voters in a list of masters."""
+        return {each.id for each in members if each.is_voter} if members else set(self._membership.initial)
+
+    def is_change(self, entry: bytes) -> bool:
+        """Return whether a log entry changes a disk or the masters."""
+        return self._change(entry, 0) is not None
+
+    def may_append(self, entry: bytes) -> bool:
+        """Return whether a leader that has committed in its term may append this change now (rule 4)."""
+        if self.has_pending_change:
+            return False
+        if not (members := members_in(payload_of(entry))):
+            return True
+        after = self.voters_in(members)
+        return self._self_id in after and len(after ^ self.voters_in(self.members)) <= 1
 
     def disk_for(self, master_id: str) -> str:
         """Return a master's disk id according to the local log, or "" if it still has its original disk."""
@@ -129,17 +168,20 @@ class Voters:
         return named if named != self._membership.disk_id else ""
 
     @property
-    def has_pending_admission(self) -> bool:
-        """Whether the log contains an admission that is not yet applied."""
+    def has_pending_change(self) -> bool:
+        """Whether the log contains a change that is not yet applied."""
         self._scan()
         return bool(self._pending)
 
-    def admission(self, entry: bytes) -> tuple[str, str] | None:
-        """Return `(master_id, disk_id)` if the log entry is an admission, otherwise None."""
-        return self._membership.admission(payload_of(entry)) if is_command(entry) else None
+    def _change(self, entry: bytes, index: int) -> _Change | None:
+        payload = payload_of(entry) if is_command(entry) else b""
+        if members := members_in(payload):
+            return _Change(index, members=members)
+        admission = self._membership.admission(payload) if payload else None
+        return _Change(index, *admission) if admission else None
 
     def _scan(self) -> None:
-        """Scan new log entries for admissions. After a truncation, rescan all unapplied entries."""
+        """Scan new log entries for changes. After a truncation, rescan all unapplied entries."""
         journal = self._journal
         if self._scanned_truncations != journal.truncations:
             self._scanned_truncations, self._scanned_index = journal.truncations, 0
@@ -151,6 +193,5 @@ class Voters:
         if first > self._scanned_index:
             return
         for command, index, _ in journal[first - journal[0][1] :]:
-            found = self.admission(command)
-            if found is not None:
-                self._pending.append(_Admission(index, *found))
+            if (change := self._change(command, index)) is not None:
+                self._pending.append(change)

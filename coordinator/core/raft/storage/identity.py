@@ -3,8 +3,8 @@
 - **Cluster id.** It is part of the replicated state, but the peer handshake happens before a restarted master applies
   that state. It is copied here as soon as it is known. A cluster and one restored from its backup then reject each
   other, even with the same names and addresses.
-- **Master ids.** The quorum depends only on the configuration, so a master restarted with a different list could elect
-  a second leader. A voting disk therefore requires the same list.
+- **Initial master ids.** Until the log changes the masters, the quorum depends only on these, so a master restarted
+  with a different list could elect a second leader. A voting disk therefore keeps its list.
 - **Disk id.** Generated randomly with the directory, so an emptied directory is a different disk.
 - **Voter status**, with the log index of the promotion, because an older snapshot may name the previous disk. A new
   disk is a learner (protocol/voters.py). A directory with a vote file has lost nothing, so it is a voter even if this
@@ -79,19 +79,18 @@ class Identity:
         self.cluster_id = cluster_id
         self._store()
 
-    def set_masters(self, ids: Iterable[str]) -> None:
-        """Record the configured masters. Raises ConfigError if this disk is a voter in a different set."""
+    def set_masters(self, ids: Iterable[str], *, have_changed: bool = False) -> None:
+        """Record the initial masters. A voter keeps its list; another raises ConfigError unless `have_changed`."""
         masters = sorted(ids)
         if masters == self.masters:
             return
         if self.is_voter and self.masters:
+            if have_changed:
+                return
             found = f"the configuration's masters are {', '.join(masters)}"
             known = f"the data directory {self._path.parent} belongs to a cluster of {', '.join(self.masters)}"
-            advice = (
-                "start all masters with the previous list, stop the workers, "
-                "run `clusterctl backup create FILE --masters-only`, then run `clusterctl restore` with the new list"
-            )
-            raise ConfigError([f"{found}, but {known}; the set of masters cannot change in place: {advice}"])
+            advice = "restore the list, or set cluster.masters_changed if `clusterctl masters` has changed them"
+            raise ConfigError([f"{found}, but {known}; editing the file does not change the masters: {advice}"])
         self.masters = masters
         self._store()
 

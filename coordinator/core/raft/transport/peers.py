@@ -2,10 +2,11 @@
 
 Dialing. The master with the higher id dials. It retries with exponential backoff: 50 to 200 ms while the peer is
 unreachable, and up to 5 s while the peer rejects it. A new connection from a peer replaces the old one, which may be
-half-open.
+half-open. Once the masters have changed, the higher one may not know the lower, so that one dials too, after a pause.
 
 Handshake. Both sides first send PeerHello. Each checks the protocol version, the cluster name, the cluster id (if both
 know it), the addressee, and that the sender is a configured master. A failure is logged and closes the connection.
+Once either side has changed the masters, any master is accepted: one that is behind may not know the current leader.
 
 Limits. At most 64 connections can be unidentified; a new one displaces the oldest. Each gets 4 KiB and 2 s for its
 hello. Later frames are limited to 16 MiB.
@@ -30,7 +31,7 @@ import math
 import socket
 import ssl
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -69,6 +70,8 @@ REDIAL_S_MAX = 0.2
 """Well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
 before either can be elected.
 """
+LATE_DIAL_S = 0.5
+"""Longer than REDIAL_S_MAX, so that two masters rarely replace each other's connections."""
 REFUSED_S_MAX = 5.0
 """Maximum backoff after a rejection, which needs an operator to fix. Each attempt adds a line to the peer's log."""
 REFUSALS_LOGGED_MAX = 100
@@ -115,7 +118,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._address_overrides: dict[str, PeerAddress] = {}
         self.traffic = Traffic()
         self._own = own
-        self._peers = peers
+        self._configured = self._peers = {peer.id: peer for peer in peers}
+        self._masters_changed = False
         self._cluster_name = cluster_name
         self._idle_s = idle_s
         self._incarnation = uuid.uuid4().hex
@@ -124,7 +128,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._acceptors: list[asyncio.Task[None]] = []
         self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
         """Accepted sockets whose transport is still being set up."""
-        self._dialers: list[asyncio.Task[None]] = []
+        self._dialers: dict[str, asyncio.Task[None]] = {}
         self._links: dict[str, Link] = {}
         self._unidentified: dict[Link, None] = {}
         """An ordered set, oldest first."""
@@ -154,9 +158,20 @@ class PeerTransport(Transport):  # type: ignore[misc]
             accepting = accept_forever(listener, self._accept, ACCEPTS_PER_S)
             self._acceptors.append(self.loop.create_task(accepting, name="accept peers"))
         self._checked_at = self.loop.time()
-        for peer in self._peers:
-            if self.self_id > peer.id:
-                self._dialers.append(self.loop.create_task(self._dial(peer), name=f"dial {peer.id}"))
+        self._start_dialers()
+
+    def set_members(self, members: Sequence[PeerAddress]) -> None:
+        """Dial these masters, or the configured ones if there are none. Existing connections stay open."""
+        self._masters_changed = bool(members)
+        self._peers = {each.id: each for each in members if each.id != self.self_id} if members else self._configured
+        self.nodes.update({id: Node(id) for id in self._peers})
+        if self._acceptors:
+            self._start_dialers()
+
+    def _start_dialers(self) -> None:
+        for id in self._peers:
+            if (self.self_id > id or self._masters_changed) and (id not in self._dialers or self._dialers[id].done()):
+                self._dialers[id] = self.loop.create_task(self._dial(id), name=f"dial {id}")
 
     async def close(self) -> None:
         """Stop all tasks and close all sockets. Idempotent."""
@@ -167,7 +182,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 listener.shutdown(socket.SHUT_RDWR)
         if self._acceptors:
             await asyncio.wait(self._acceptors, timeout=0.05)
-        tasks = [*self._dialers, *self._acceptors, *self._handshakes]
+        tasks = [*self._dialers.values(), *self._acceptors, *self._handshakes]
         accepted = list(self._handshakes.values())
         for task in tasks:
             task.cancel()
@@ -231,12 +246,12 @@ class PeerTransport(Transport):  # type: ignore[misc]
         link.abort()
         self.socket_closed(link)
 
-    async def _dial(self, peer: PeerAddress) -> None:
+    async def _dial(self, id: str) -> None:
         backoff = Backoff(REDIAL_S_MIN, REDIAL_S_MAX)
         last_problem = ""
-        while True:
+        while peer := await self._next_to_dial(id):
             problem, backoff.delay_s_max = "", REDIAL_S_MAX
-            address = self._address_overrides.get(peer.id, peer)
+            address = peer if self._masters_changed else self._address_overrides.get(id, peer)
             link = Link(self, peer.id)
             try:
                 async with asyncio.timeout(HELLO_S_MAX):
@@ -270,6 +285,15 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 log.warning("%s: cannot connect to %s: %s", self.self_id, remote, problem)
                 last_problem = problem
             await asyncio.sleep(backoff.next_s())
+
+    async def _next_to_dial(self, id: str) -> PeerAddress | None:
+        """Wait until it is this master's turn to dial a peer. Return its address, or None if it was removed."""
+        while True:
+            if self.self_id < id:
+                await asyncio.sleep(LATE_DIAL_S)
+            if (link := self._links.get(id)) is None:
+                return self._peers.get(id)
+            await asyncio.shield(link.closed)
 
     def check(self, now: float) -> None:
         """Close idle or revoked links and send keepalives. Call several times per `idle_s`."""
@@ -306,6 +330,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 to_id=to_id,
                 cluster_name=self._cluster_name,
                 incarnation=self._incarnation,
+                masters_changed=self._masters_changed,
             )
         )
         self.describe(frame.hello)
@@ -320,8 +345,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
             raise ProtocolViolation(f"peer belongs to cluster {hello.cluster_name!r}, expected {self._cluster_name!r}")
         if hello.to_id != self.self_id:
             raise ProtocolViolation(f"peer dialed master {hello.to_id!r}, but this is {self.self_id!r}")
-        node = self.nodes.get(hello.from_id)
-        if node is None or (expected_id and hello.from_id != expected_id):
+        may_be_unknown = (self._masters_changed or hello.masters_changed) and hello.from_id != self.self_id
+        if not (hello.from_id in self.nodes or may_be_unknown) or (expected_id and hello.from_id != expected_id):
             expected = expected_id or "one of " + ", ".join(sorted(self.nodes))
             raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, expected {expected}")
         if self._credentials is not None and certified != self._credentials.peer(hello.from_id):
@@ -330,7 +355,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, but its certificate is for {subject}")
         self.check_peer(hello)
         self.hellos[hello.from_id] = hello
-        return node
+        return self.nodes.setdefault(hello.from_id, Node(hello.from_id))
 
     def socket_opened(self, link: Link) -> None:
         """Start tracking a link's socket."""
@@ -428,7 +453,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         return True
 
     def addNode(self, node: Any) -> None:
-        raise NotImplementedError("the masters are fixed by the configuration")
+        raise NotImplementedError("the masters change through set_members")
 
     dropNode = addNode
 

@@ -24,7 +24,7 @@ class AsyncJoinTokensClient(Namespace):
     async def create(
         self,
         *,
-        role: Literal["instance", "worker"] = "instance",
+        role: Literal["instance", "worker", "master"] = "instance",
         node_id: str = "",
         uses: int = 1,
         ttl_s: float = DEFAULT_TTL_S,
@@ -40,7 +40,8 @@ class AsyncJoinTokensClient(Namespace):
         The token fixes the settings from `pools` to `dedicated`, by default to those in the masters' configuration.
 
         Args:
-            role: An "instance" is stateless; a "worker" holds shards and can read all state.
+            role: An "instance" is stateless; a "worker" holds shards and can read all state. A "master" is a
+                worker whose machine also runs a master, and gets the CA's key.
             node_id: Admit only a worker with this id.
             uses: How many workers it admits.
             ttl_s: Its lifetime in seconds, up to 7 days.
@@ -57,10 +58,10 @@ class AsyncJoinTokensClient(Namespace):
         Raises:
             InvalidRequest: The role is invalid.
         """
-        if role not in ("instance", "worker"):
-            raise InvalidRequest(f'invalid role {role!r}; use "instance" or "worker"')
+        if role not in ("instance", "worker", "master"):
+            raise InvalidRequest(f'invalid role {role!r}; use "instance", "worker" or "master"')
         terms = WorkerTerms(
-            holds_shards=role == "worker",
+            holds_shards=role != "instance",
             pools=[pools] if isinstance(pools, str) else pools,
             labels=labels,
             weight=weight or 0,
@@ -70,6 +71,7 @@ class AsyncJoinTokensClient(Namespace):
         )
         token = JoinToken()
         command = CreateJoinToken(public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s, terms=terms)
+        command.admits_master = role == "master"
         request = enrolment_pb2.CreateJoinTokenRequest(token=command, request_id=new_request_id())
         response = await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).CreateJoinToken, request)
         return replace(token, ca_hash=response.ca_hash), ",".join(response.addresses)

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import DecodeError
 
-from coordinator.api.v1.enrolment_pb2 import GetWorkerConfigRequest, JoinRequest, JoinResponse
+from coordinator.api.v1.enrolment_pb2 import ExportMasterFilesRequest, GetWorkerConfigRequest, JoinRequest, JoinResponse
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
 from coordinator.common.config.addresses import check_address, split_address
 from coordinator.common.config.loader import parse, worker_settings
@@ -99,7 +99,8 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
     identity = credentials.load(files, identifier=node_id) if saved.ca_hash else None
     try:
         timeout_s = 0 if saved.toml else JOIN_TIMEOUT_S
-        saved.toml = _ask_any(saved.grpc_addresses, partial(_fetch_config, node_id, identity), timeout_s)
+        ask = partial(_call, "GetWorkerConfig", GetWorkerConfigRequest(node_id=node_id), identity)
+        saved.toml = _ask_any(saved.grpc_addresses, ask, timeout_s).toml
     except Unreachable as error:
         if not saved.toml:
             raise
@@ -110,6 +111,16 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
         saved.write(path)
     security = replace(config.security, directory=str(files.ca.parent))
     return replace(config, data_directory=str(directory / "data"), security=security)
+
+
+def join_as_master(addresses: str, token_text: str, node_id: str, directory: Path) -> ClusterConfig:
+    """Enrol a machine's worker, save the CA's key, and return the masters' configuration. Raises as `join_cluster`."""
+    config = join_cluster(addresses, token_text, node_id, directory)
+    identity = credentials.daemon_credentials(config, Role.WORKER, node_id)
+    ask = partial(_call, "ExportMasterFiles", ExportMasterFilesRequest(), identity)
+    files = _ask_any([master.grpc_address for master in config.masters], ask, JOIN_TIMEOUT_S)
+    write_durably(certificates.ca_files(Path(config.security.directory))[1], files.ca_key)
+    return parse(files.toml, "the masters' configuration")
 
 
 def verify_response(response: JoinResponse, request: JoinRequest, ca_hash: bytes) -> tuple[bytes, bytes]:
@@ -198,7 +209,7 @@ def _post_join(request: JoinRequest, address: str) -> JoinResponse:
     raise InvalidRequest(f"{address} does not accept joins (HTTP {status}); {advice}")
 
 
-def _fetch_config(node_id: str, identity: credentials.Credentials | None, address: str) -> str:
+def _call(method: str, request: object, identity: credentials.Credentials | None, address: str) -> Any:
     options: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0)]
     if identity is None:
         channel = grpc.insecure_channel(address, options)
@@ -207,8 +218,7 @@ def _fetch_config(node_id: str, identity: credentials.Credentials | None, addres
         channel = grpc.secure_channel(address, identity.for_channel(), options)
     with channel:
         try:
-            request = GetWorkerConfigRequest(node_id=node_id)
-            return EnrolmentServiceStub(channel).GetWorkerConfig(request, timeout=REQUEST_TIMEOUT_S).toml
+            return getattr(EnrolmentServiceStub(channel), method)(request, timeout=REQUEST_TIMEOUT_S)
         except grpc.RpcError as error:
             kind = Forbidden if error.code() is grpc.StatusCode.PERMISSION_DENIED else Unreachable
             raise kind(f"{address}: {error.details()}") from None

@@ -50,6 +50,7 @@ def add_token(draft: Draft, command: CreateJoinToken) -> str:
         node_id=command.node_id,
         uses_left=command.uses,
         expires_unix_ms=draft.time_ms + round(command.ttl_s * 1_000),
+        admits_master=command.admits_master,
         terms=command.terms if command.HasField("terms") else None,
     )
     if token.id in JOIN_TOKENS.of(draft):
@@ -129,7 +130,8 @@ def delete_all_tokens(draft: Draft) -> None:
 
 def _create_token(draft: Draft, command: CreateJoinToken) -> None:
     created = add_token(draft, command)
-    draft.record("token", created, f"join token created (worker: {command.node_id or 'any'}, uses: {command.uses})")
+    kind = "join token for a master" if command.admits_master else "join token"
+    draft.record("token", created, f"{kind} created (worker: {command.node_id or 'any'}, uses: {command.uses})")
 
 
 def _revoke_token(draft: Draft, command: RevokeJoinToken) -> None:

@@ -1,7 +1,7 @@
 """Which roles may call the enrolment methods."""
 
 from coordinator.common.tls.authorization import OPERATORS
-from coordinator.common.tls.certificates import WORKER_ROLES
+from coordinator.common.tls.certificates import WORKER_ROLES, Role
 
 _SERVICE = "/coordinator.api.v1.EnrolmentService/"
 
@@ -10,4 +10,5 @@ ROLES = {
     _SERVICE + "ListJoinTokens": OPERATORS,
     _SERVICE + "RevokeJoinToken": OPERATORS,
     _SERVICE + "GetWorkerConfig": frozenset(WORKER_ROLES),
+    _SERVICE + "ExportMasterFiles": frozenset({Role.WORKER}),
 }

@@ -16,7 +16,7 @@ from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceServicer, add_
 from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken, WorkerTerms
 from coordinator.common.config.loader import render, worker_settings
 from coordinator.common.config.schema import list_options
-from coordinator.common.config.settings import ClusterConfig, DiscoverySettings
+from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, SecuritySettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
@@ -33,7 +33,7 @@ from coordinator.features.auth.enrolment.machine import (
     reserved_id,
     terms_of,
 )
-from coordinator.features.auth.enrolment.signing import read_ca_hash, sign_worker
+from coordinator.features.auth.enrolment.signing import read_ca_hash, read_ca_key, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
 from coordinator.features.blobs.settings import BlobSettings
 
@@ -82,6 +82,21 @@ class EnrolmentService(EnrolmentServiceServicer):
             )
         config = worker_config(self._master.config, request.node_id, terms_of(enrolment))
         return api.GetWorkerConfigResponse(toml=render(config, all_secrets=True))
+
+    async def ExportMasterFiles(
+        self, request: api.ExportMasterFilesRequest, context: Call
+    ) -> api.ExportMasterFilesResponse:
+        state, peer = await self._master.read(CONSISTENCY_LINEARIZABLE, context), peer_of(context)
+        enrolment = ENROLMENTS.of(state).get(peer.identity.id) if peer and peer.identity else None
+        is_enrolled = peer and enrolment and key_hash(peer.certificate.public_key()) == enrolment.key_hash
+        token = JOIN_TOKENS.of(state).get(enrolment.token_id) if enrolment and is_enrolled else None
+        if not (token and token.admits_master and token.expires_unix_ms > self._master.clock.wall_ms()):
+            raise Forbidden("a master needs an unexpired token from `clusterctl join-tokens create --role master`")
+        config = self._master.config
+        security = replace(config.security, directory=SecuritySettings().directory)
+        shared = replace(config, data_directory=ClusterConfig().data_directory, security=security, masters_changed=True)
+        ca_key = await in_thread(read_ca_key, config)
+        return api.ExportMasterFilesResponse(toml=render(shared, all_secrets=True), ca_key=ca_key)
 
 
 def worker_config(config: ClusterConfig, node_id: str, terms: WorkerTerms | None) -> ClusterConfig:

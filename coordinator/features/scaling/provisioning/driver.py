@@ -167,7 +167,7 @@ class _PoolDriver:
         environment = {
             **dict(self._scope.settings.environment),
             "WORKER_AGENT_ID": instance_id,
-            "WORKER_AGENT_JOIN": ",".join(master.http_address for master in config.masters),
+            "WORKER_AGENT_JOIN": ",".join(each.http_address for each in self._master.config.masters),
             "WORKER_AGENT_TOKEN": replace(token, ca_hash=read_ca_hash(config)).encode(),
             "WORKER_AGENT_APP": app,
             "WORKER_AGENT_POOL": self._scope.pool,

@@ -28,10 +28,11 @@ def join_tokens() -> None:
 @join_tokens.command()
 @click.option(
     "--role",
-    type=click.Choice(["instance", "worker"]),
+    type=click.Choice(["instance", "worker", "master"]),
     default="instance",
     show_default=True,
-    help="An instance only runs tasks. A worker also holds shards and runs cron jobs.",
+    help="An instance only runs tasks. A worker also holds shards and runs cron jobs. A master is a machine for "
+    "`clusterctl serve`, with a master and a worker.",
 )
 @click.option("--id", "node_id", default="", metavar="NODE", help="Admit only this worker (default: any unused id).")
 @click.option("--uses", type=click.IntRange(1, 100_000), default=1, show_default=True, help="Workers to admit.")
@@ -43,6 +44,7 @@ def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any)
 
     The token fixes the role, pools, labels, weight and zone. What you leave out comes from the masters' configuration.
     Keep it secret: an instance sees the users whose tasks it runs, and a worker can read and write all user state.
+    A master gets the CA's key, and so full control.
 
     \b
     Examples:
@@ -57,6 +59,8 @@ def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
         role = "a shard worker" if terms["role"] == "worker" else "a stateless instance (see --role)"
+        if terms["role"] == "master":
+            command, role = f"clusterctl serve --join {addresses} --token TOKEN", "a master and its worker"
         echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
         echo(join_lines("On the new machine, run:", f"  {command}"), err=True)
 
@@ -75,7 +79,7 @@ def list_tokens(session: Session) -> None:
         [
             token.id,
             token.node_id or "any",
-            "worker" if token.terms.holds_shards else "instance",
+            "master" if token.admits_master else "worker" if token.terms.holds_shards else "instance",
             ",".join(token.terms.pools) or "any",
             "yes" if allows_gateway(to_proto(token.terms)) else "no",
             str(token.uses_left),

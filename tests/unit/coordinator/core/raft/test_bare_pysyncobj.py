@@ -237,3 +237,14 @@ def test_a_peer_is_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
         master._SyncObj__onMessageReceived(peer, message | {"transmission": "finish", "data": b""})
     assert SPRUNG == ["here"]
     master.destroy()
+
+
+def test_membership_changes_overlap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A second change starts before the first is committed, so two majorities need not meet; voters.py replaces it."""
+    now_s = [0.0]
+    with alone(monkeypatch, now_s, dynamicMembershipChange=True) as master:
+        for name in ("m2", "m3"):
+            master.addNodeToCluster(Node(name))
+        committed = master.raftCommitIndex
+        master.doTick()
+        assert (master.otherNodes, master.raftCommitIndex) == ({Node("m2"), Node("m3")}, committed)

@@ -333,7 +333,7 @@ def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path
         for _ in range(20):
             net.turn()
         assert net.masters[leader].voters.disk_for(old) == "elsewhere"
-        assert net.masters[leader].voters.has_pending_admission
+        assert net.masters[leader].voters.has_pending_change
         assert not net.masters[old].voters.is_active_voter
         net.stop(leader)
         fleet_.turns(300)

@@ -150,7 +150,7 @@ def test_an_idle_pool_differs_from_a_silent_one(pool: Pool) -> None:
 
 def test_masters_that_are_silent_or_do_not_vote() -> None:
     """A new leader waits for the first reports."""
-    masters = MasterReports(["m1", "m2", "m3"], silence_s_max=30)
+    masters = MasterReports(lambda: ["m1", "m2", "m3"], silence_s_max=30)
     for now_s in (0, 31):
         masters.on_report(GetLatestFramesRequest(master_id="m1"), now_s, WallMs(1))
         masters.on_report(GetLatestFramesRequest(master_id="m2", is_learner=True), now_s, WallMs(1))
@@ -160,7 +160,7 @@ def test_masters_that_are_silent_or_do_not_vote() -> None:
 
 def test_the_busiest_host_of_a_master_is_named() -> None:
     """An idle CPU is a value, which can end an alert. A master that has fallen silent has none."""
-    masters = MasterReports(["m1", "m2"], silence_s_max=30)
+    masters = MasterReports(lambda: ["m1", "m2"], silence_s_max=30)
     masters.on_report(GetLatestFramesRequest(master_id="m1", cpu_percent=0, memory_percent=97), 0, WallMs(1))
     masters.on_report(GetLatestFramesRequest(master_id="m2", cpu_percent=99, memory_percent=5), 0, WallMs(1))
     found = masters.measure(0)

@@ -1,0 +1,131 @@
+"""Add and remove masters while the cluster serves. Runs on the leader; protocol/voters.py has the safety rules.
+
+These rules keep the cluster available:
+1. A new master is a learner. Its disk is admitted, and it is then promoted, each once it has caught up.
+2. Two voters fail whenever either does, which is worse than one. So a second master stays a learner until a third has
+   caught up, and of two voters without a third, only the leader keeps its vote.
+3. A master is removed only if a majority of the remaining voters has caught up, because the change needs them.
+4. A leader that is to be removed transfers its leadership first.
+
+A master that was present at bootstrap may have seen its last peer a few milliseconds too late to promote itself
+(voters.py, rule 2). It is admitted here too. That needs no operator's approval, because its disk replaces nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from dataclasses import replace
+
+from coordinator.api.v1 import command_pb2
+from coordinator.common.model import Member, Members
+from coordinator.common.model.codec import member_to_proto
+from coordinator.common.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
+from coordinator.core.raft.node import RaftNode
+
+POLL_S = 0.5
+
+_log = logging.getLogger(__name__)
+
+
+def next_voters(members: Members, leader_id: str, caught_up: Collection[str]) -> Members:
+    """Return the members after the next promotion or demotion that is due (rules 1 and 2)."""
+    voters = [each.id for each in members if each.is_voter]
+    ready = [each.id for each in members if not each.is_voter and each.id in caught_up]
+    if ready and len(voters) + len(ready) > 2:
+        return _with_voters(members, {*voters, ready[0]})
+    return _with_voters(members, {leader_id}) if len(voters) == 2 else members
+
+
+def _with_voters(members: Members, voters: Collection[str]) -> Members:
+    return tuple(replace(each, is_voter=each.id in voters) for each in members)
+
+
+class MembershipChanges:
+    """Makes one change at a time. `add` and `remove` are idempotent, and raise the errors of `RaftNode.propose`."""
+
+    def __init__(self, raft: RaftNode) -> None:
+        self._raft = raft
+        self._lock = asyncio.Lock()
+        self._caught_up_index = 0
+        """The commit index one poll ago. Under load, a learner is always a little behind the current one."""
+
+    async def run(self) -> None:
+        """Admit, promote and demote. The caller cancels this when leadership ends."""
+        while True:
+            self._caught_up_index = self._raft.status().commit_index
+            await asyncio.sleep(POLL_S)
+            try:
+                async with self._lock:
+                    await self._admit_disks()
+                    await self._adjust_voters()
+            except CoordinatorError as error:
+                _log.info("could not change the masters, will retry: %s", error)
+
+    async def add(self, member: Member) -> None:
+        """Add a master as a learner. Raises Refused if another has its id."""
+        async with self._lock:
+            members, learner = await self._committed_members(), replace(member, is_voter=False)
+            known = next((each for each in members if each.id == member.id), None)
+            if known is None:
+                await self._set((*members, learner))
+            elif replace(known, is_voter=False) != learner:
+                advice = f"use another id, or first run `clusterctl masters remove {known.id}`"
+                raise Refused(RefusalReason.ALREADY_EXISTS, f"master {known.id} is at {known.grpc_address}; {advice}")
+
+    async def remove(self, master_id: str) -> None:
+        """Remove a master. Raises Refused (rule 3), or NotLeader once the next leader can remove this one (rule 4)."""
+        raft = self._raft
+        async with self._lock:
+            members, caught_up = await self._committed_members(), self._caught_up()
+            remaining = tuple(each for each in members if each.id != master_id)
+            if remaining == members:
+                return
+            voters = {each.id for each in remaining if each.is_voter}
+            if not voters and (successor := min(caught_up - {master_id}, default=None)):
+                await self._set(_with_voters(members, {master_id, successor}))
+                voters = {successor}
+            if 2 * len(voters & caught_up) <= len(voters):
+                missing = ", ".join(each.id for each in remaining if each.id not in caught_up)
+                advice = f"first start or remove {missing}" if missing else "it is the only master"
+                raise Refused(RefusalReason.PRECONDITION, f"removing {master_id} would lose the quorum; {advice}")
+            if master_id == raft.self_id:
+                await raft.transfer_leadership(None)
+                raise NotLeader(f"{master_id} has transferred its leadership; try again")
+            await self._set(remaining)
+            await self._adjust_voters()
+
+    async def _committed_members(self) -> Members:
+        await self._raft.barrier()
+        if not self._raft.is_leader:
+            raise NotLeader(f"{self._raft.self_id} is no longer the leader; try again")
+        return self._raft.members
+
+    def _caught_up(self) -> set[str]:
+        """Return the masters that have a recent log and a disk that may vote."""
+        peers = ((each.id, self._raft.peer_progress(each.id)) for each in self._raft.members)
+        index = max(1, self._caught_up_index)
+        return {self._raft.self_id, *(id for id, at in peers if at and not at.is_learner and at.matched_index >= index)}
+
+    async def _admit_disks(self) -> None:
+        for member in self._raft.members:
+            progress, admitted = self._raft.peer_progress(member.id), self._raft.state.masters.get(member.id)
+            if progress is None or not progress.is_learner or progress.matched_index < self._caught_up_index:
+                continue
+            is_expected = not member.is_voter or (progress.is_initial_member and admitted is None)
+            if is_expected and (admitted is None or admitted.disk_id != progress.disk_id):
+                admit = command_pb2.AdmitMaster(master_id=member.id, disk_id=progress.disk_id)
+                await self._raft.propose(command_pb2.Command(cause="membership", admit_master=admit))
+
+    async def _adjust_voters(self) -> None:
+        raft = self._raft
+        while (
+            raft.state.members and (due := next_voters(raft.members, raft.self_id, self._caught_up())) != raft.members
+        ):
+            await self._set(due)
+
+    async def _set(self, members: Members) -> None:
+        # No request id: a cached result would skip an entry that has already taken effect in the log.
+        change = command_pb2.SetMembers(members=map(member_to_proto, sorted(members, key=lambda each: each.id)))
+        await self._raft.propose(command_pb2.Command(cause="membership", set_members=change))

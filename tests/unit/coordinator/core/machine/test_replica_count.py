@@ -1,0 +1,32 @@
+"""The replica count and `min_in_sync` follow the workers."""
+
+from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.core.control.assignment import build_assignment
+from tests.support.drivers.machine import MachineDriver
+
+
+def test_settings_rise_with_workers_and_fall_only_on_request() -> None:
+    """A write needs two replicas once the shards have three. A failure lowers nothing, and a drain lowers both."""
+    machine, settings = MachineDriver(), types_pb2.Settings(replicas=3, replicas_max=3)
+
+    def numbers() -> tuple[int, int]:
+        return machine.state.settings.replicas, build_assignment(machine.state, "w1").min_in_sync
+
+    machine.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=1, settings=settings))
+    machine.add_worker("w1")
+    machine.assign(1, "w1")
+    assert numbers() == (1, 1)
+    for count, name in enumerate(("w2", "w3"), 2):
+        machine.add_worker(name)
+        assert numbers() == (count, 1)
+        move_id = machine.start_move(1, "", name, types_pb2.MOVE_KIND_REPAIR)
+        machine.accept(
+            promote_replica=command_pb2.PromoteReplica(move_id=move_id, expected_epoch=machine.shard(1).epoch)
+        )
+    assert numbers() == (3, 2)
+
+    for name in ("w2", "w3"):
+        machine.accept(expire_node=command_pb2.ExpireNode(node_id=name))
+    assert (numbers(), machine.shard(1).eligible) == ((3, 2), ("w3",))
+    machine.accept(drain_node=command_pb2.DrainNode(node_id="w2"))
+    assert (numbers(), machine.shard(1).eligible) == ((2, 1), ())
