@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
@@ -278,7 +278,7 @@ class LocalCluster:
             daemon.kill()
         self._stop_instances(0)
 
-    def __enter__(self) -> LocalCluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:

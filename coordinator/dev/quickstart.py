@@ -155,7 +155,8 @@ def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequenc
             f"{directory} is in use by {names}; stop the command or service that started them, "
             f"or run: kill {' '.join(str(process) for process, _ in running)}"
         )
-    for daemon in (*config.masters, *config.workers):
+    daemons: list[MasterSettings | WorkerSettings] = [*config.masters, *config.workers]
+    for daemon in daemons:
         if daemon.id in daemon_ids:
             _check_ports(daemon)
 

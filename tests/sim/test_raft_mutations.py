@@ -23,6 +23,7 @@ Each hazard or protection, and the test that covers it:
     snapshots omit some attributes                      raft/test_bare_pysyncobj.py
     an election becomes due within a tick               WITHOUT["one_look_at_the_clock"]
     a master that lost its disk does not vote           WITHOUT["silence_of_empty_disks"]
+    membership changes overlap                          raft/test_bare_pysyncobj.py, test_raft_membership.py
     a read does not share a barrier already in flight   WITHOUT["barrier_of_its_own"]
     the journal is compacted without a durable snapshot WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
 

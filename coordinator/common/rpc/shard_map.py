@@ -113,14 +113,14 @@ class ShardTable:
         return {address for each in workers if (address := self._addresses.get(each))}
 
     def redirect(self, shard_id: int, address: str) -> bool:
-        """Route a shard's requests to `address`. Return False if that replaces a different redirect.
+        """Route a shard's requests to `address`. Return False if that shows that the table is stale.
 
-        In that case the table is stale: the shard moved again, or it was split and its halves are on different workers.
+        A different redirect means that the shard moved again or was split. An unknown worker may come with new masters.
         """
         before = self._redirects.get(shard_id, address)
         self._redirects[shard_id] = address
         self._targets.clear()
-        return before == address
+        return before == address and address in self._addresses.values()
 
     def clear_redirects(self) -> None:
         """Discard all redirects."""

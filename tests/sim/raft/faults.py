@@ -123,9 +123,7 @@ class Faults:
             if master.consensus is None or master.is_stopping:
                 master.start()
             is_replaced = master is world.operator.replacing
-            assert master.consensus is not None or is_replaced or master not in world.members(), (
-                f"{master.id} does not start"
-            )
+            assert master.consensus is not None or is_replaced or not master.configured, f"{master.id} does not start"
 
     def _make_sound(self, master: Master) -> None:
         master.disk.is_full = master.disk.fails_next_sync = False

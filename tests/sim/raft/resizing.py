@@ -99,7 +99,7 @@ class ResizingWorld(World):
     def heal(self) -> None:
         self._is_operating = False
 
-    def is_settled(self) -> bool:
+    def has_final_masters(self) -> bool:
         members = self.committed_members()
         return not self._joining and sum(each.is_voter for each in members) == (len(members) if members[2:] else 1)
 

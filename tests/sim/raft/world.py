@@ -175,7 +175,7 @@ class World:
     def heal(self) -> None:
         """Stop whatever a subclass does besides the faults."""
 
-    def is_settled(self) -> bool:
+    def has_final_masters(self) -> bool:
         """Return whether no change of the masters is outstanding."""
         return True
 
@@ -224,7 +224,7 @@ class World:
         self.commit(command_pb2.Command(request_id="live", cause="live", barrier=command_pb2.Barrier()), LIVE_S_MAX)
         self.note(f"committed {self.now_s - healed_s:.2f} s after the last fault")
         self.run_until(self.now_s + 0.5)
-        if not self.run_until(max(self.now_s, through_s) + SETTLE_S_MAX, self.is_settled):
+        if not self.run_until(max(self.now_s, through_s) + SETTLE_S_MAX, self.has_final_masters):
             raise Violation(f"the masters do not settle within {SETTLE_S_MAX:g} s: {self._show_masters()}")
         for client in clients:
             client.is_stopped = True

@@ -86,7 +86,7 @@ class Fleet:
         self.start(machines[0], "--app", APP)
         machines[0].wait_serving()
         self.client = stack.enter_context(connect(config=machines[0].config))
-        self.load = Load(stack.enter_context(connect(config=machines[0].config)))
+        self.load = Load(self.client)
         for user in self.load.sent:
             thread = threading.Thread(target=self.load.chat, args=(user,))
             thread.start()
@@ -119,7 +119,6 @@ class Fleet:
 
         def has_settled() -> bool:
             status = self.client.status()
-            self.client.shards.list()
             found = (
                 sum(master.role in ("leader", "follower") for master in status.masters),
                 len(status.masters),
@@ -172,7 +171,7 @@ def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path) -> No
         with fleet.load.phase("three machines"):
             fleet.join(third)
             fleet.expect(voters=3, masters=3, copies=3, survives=(1, 1))
-        command = [program("clusterctl"), "--config", third.config, "status"]
+        command = [str(program("clusterctl")), "--config", str(third.config), "status"]
         assert "1 failure (masters: 1, workers: 1); data has 3 copies" in subprocess.check_output(command, text=True)
         wait_until(lambda: len(load(first.config).masters) == 3, "the first machine saves the masters")
         with fleet.load.phase("without the first"):
