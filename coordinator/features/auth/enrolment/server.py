@@ -95,6 +95,7 @@ class EnrolmentService(EnrolmentServiceServicer):
         config = self._master.config
         security = replace(config.security, directory=SecuritySettings().directory)
         shared = replace(config, data_directory=ClusterConfig().data_directory, security=security, masters_changed=True)
+        shared = replace(shared, workers=())  # Those tables are about this machine.
         ca_key = await in_thread(read_ca_key, config)
         return api.ExportMasterFilesResponse(toml=render(shared, all_secrets=True), ca_key=ca_key)
 

@@ -531,7 +531,7 @@ def test_rendered_text_reads_back(complete: bool) -> None:
 
 
 def test_digest_covers_only_shared_settings() -> None:
-    """The digest ignores order, directories, logging, workers and addresses, but not jobs, timeouts or masters."""
+    """The digest ignores order, directories, logging, workers and masters, but not jobs or timeouts."""
     config = load(EXAMPLE)
     digest = shared_digest(config)
     cron, moved = config.cron, dataclasses.replace(config.masters[0], peer_address="10.0.0.7:7151")
@@ -541,13 +541,13 @@ def test_digest_covers_only_shared_settings() -> None:
         {"logging": LoggingSettings(level="debug"), "workers": (WorkerSettings(id="w1"),)},
         {"discovery": DiscoverySettings(consul=ConsulSettings(address="10.0.0.1:8500", token="t"))},
         {"masters": (moved, *config.masters[1:])},
+        {"masters": config.masters[:1], "masters_changed": True},
     ):
         assert shared_digest(dataclasses.replace(config, **same)) == digest
     for other in (
         {"cron": dataclasses.replace(cron, jobs=cron.jobs[1:])},
         {"cron": dataclasses.replace(cron, jobs=(dataclasses.replace(cron.jobs[0], timeout_s=7.0), *cron.jobs[1:]))},
         {"raft": dataclasses.replace(config.raft, election_timeout_s_max=0.7)},
-        {"masters": config.masters[:1]},
     ):
         assert shared_digest(dataclasses.replace(config, **other)) != digest
 

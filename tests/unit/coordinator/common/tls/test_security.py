@@ -232,7 +232,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
-    changes |= {"DeleteDefinitions"}
+    changes |= {"DeleteDefinitions", "AddMaster", "RemoveMaster"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
     for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress"}
@@ -253,6 +253,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
             elif "DispatchService" in method or name in (
                 "Open",
                 "GetWorkerConfig",
+                "ExportMasterFiles",
                 "GetClusterKeys",
                 "RegisterApp",
                 "GetPeerAddress",

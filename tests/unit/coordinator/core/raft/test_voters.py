@@ -354,9 +354,8 @@ def test_one_admission_at_a_time(tmp_path: Path) -> None:
         fleet_.lose_disk(second)
         fleet_.turns(50)
         outcomes = [fleet_.admit(first), fleet_.admit(second)]
-        assert outcomes[1] == [FAIL_REASON.REQUEST_DENIED]
         fleet_.run(lambda: outcomes[0])
-        assert outcomes[0] == [FAIL_REASON.SUCCESS]
+        assert outcomes == [[FAIL_REASON.SUCCESS], [FAIL_REASON.REQUEST_DENIED]]
         fleet_.replace(second)
         admit = command_pb2.AdmitMaster(master_id=first, disk_id="x")
         payload = command_pb2.Command(admit_master=admit).SerializeToString()
