@@ -7,6 +7,7 @@ SIM_SEEDS=5000 tools/test -m campaign -k membership                        run m
 from __future__ import annotations
 
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -30,6 +31,15 @@ def run(seed: int) -> ResizingWorld:
 def test_seed(seed: int) -> None:
     """The masters stay safe while they change, and settle on the right number of voters afterwards."""
     run(seed)
+
+
+def test_a_sole_voter_commits_only_what_it_has_synced() -> None:
+    """It commits in the tick in which it is elected. A learner must not apply an entry that a power cut can undo."""
+    with directed.running(1) as world:
+        master = world.masters["m1"]
+        master.start()
+        directed.run(world, lambda: master.consensus and master.consensus.is_ready_leader, "it leads again")
+        assert not master.journal.is_dirty
 
 
 def _change(voters: str, learners: str = "") -> command_pb2.Command:
@@ -62,15 +72,17 @@ def test_only_safe_changes_are_appended() -> None:
         assert _accepted(world, leader, _change(own + first, second), _change(own, first + second)) == [True, False]
 
 
+@pytest.mark.full
 def test_a_demotion_survives_the_leaders_power_cut() -> None:
     """If only the demoted master of two kept the change, neither could be elected. Cut the power at every callback."""
-    for calls in range(12):
-        with directed.running(3) as world:
+    for calls, seed in product(range(8), range(3)):
+        with directed.running(3, seed) as world:
             leader = world.leader()
             assert leader is not None
             own = leader.id[1]
             first, second = sorted(set("123") - {own})
             assert _accepted(world, leader, _change(own + first, second)) == [True]
+            world.run_until(world.now_s + 0.1)
             leader.fuse_is_power, leader.calls_left = True, calls
             leader.enqueue(partial(Master.propose, command=_change(own, first + second), answer=lambda *_: None))
             world.run_until(world.now_s + 1.0)

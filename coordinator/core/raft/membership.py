@@ -1,7 +1,7 @@
 """Add and remove masters while the cluster serves. Runs on the leader; protocol/voters.py has the safety rules.
 
 These rules keep the cluster available:
-1. A new master is a learner. Its disk is admitted, and it is then promoted, each once it has caught up.
+1. A new master is a learner. Its disk is admitted, and it is promoted once it has caught up.
 2. Two voters fail whenever either does, which is worse than one. So a second master stays a learner until a third has
    caught up, and of two voters without a third, only the leader keeps its vote.
 3. A master is removed only if a majority of the remaining voters has caught up, because the change needs them.
@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
@@ -25,6 +26,7 @@ from coordinator.common.model.errors import CoordinatorError, NotLeader, Refusal
 from coordinator.core.raft.node import RaftNode
 
 POLL_S = 0.5
+CATCH_UP_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -48,13 +50,10 @@ class MembershipChanges:
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
         self._lock = asyncio.Lock()
-        self._caught_up_index = 0
-        """The commit index one poll ago. Under load, a learner is always a little behind the current one."""
 
     async def run(self) -> None:
         """Admit, promote and demote. The caller cancels this when leadership ends."""
         while True:
-            self._caught_up_index = self._raft.status().commit_index
             await asyncio.sleep(POLL_S)
             try:
                 async with self._lock:
@@ -78,7 +77,7 @@ class MembershipChanges:
         """Remove a master. Raises Refused (rule 3), or NotLeader once the next leader can remove this one (rule 4)."""
         raft = self._raft
         async with self._lock:
-            members, caught_up = await self._committed_members(), self._caught_up()
+            members, caught_up = await self._committed_members(), await self._caught_up()
             remaining = tuple(each for each in members if each.id != master_id)
             if remaining == members:
                 return
@@ -102,16 +101,25 @@ class MembershipChanges:
             raise NotLeader(f"{self._raft.self_id} is no longer the leader; try again")
         return self._raft.members
 
-    def _caught_up(self) -> set[str]:
-        """Return the masters that have a recent log and a disk that may vote."""
+    def _holding(self, index: int) -> set[str]:
+        """Return the connected masters that have the log up to `index`, on a disk that may vote."""
         peers = ((each.id, self._raft.peer_progress(each.id)) for each in self._raft.members)
-        index = max(1, self._caught_up_index)
         return {self._raft.self_id, *(id for id, at in peers if at and not at.is_learner and at.matched_index >= index)}
+
+    async def _caught_up(self) -> set[str]:
+        """Return the masters that acknowledge a new entry in time. One that has just died may still look connected."""
+        index = self._raft.status().commit_index + 1
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CATCH_UP_S):
+                await self._raft.barrier()
+                while self._holding(index) != self._holding(0):  # noqa: ASYNC110 - acknowledgements set no event
+                    await asyncio.sleep(CATCH_UP_S / 100)
+        return self._holding(index)
 
     async def _admit_disks(self) -> None:
         for member in self._raft.members:
             progress, admitted = self._raft.peer_progress(member.id), self._raft.state.masters.get(member.id)
-            if progress is None or not progress.is_learner or progress.matched_index < self._caught_up_index:
+            if progress is None or not progress.is_learner or not progress.matched_index:
                 continue
             is_expected = not member.is_voter or (progress.is_initial_member and admitted is None)
             if is_expected and (admitted is None or admitted.disk_id != progress.disk_id):
@@ -120,9 +128,10 @@ class MembershipChanges:
 
     async def _adjust_voters(self) -> None:
         raft = self._raft
-        while (
-            raft.state.members and (due := next_voters(raft.members, raft.self_id, self._caught_up())) != raft.members
-        ):
+        while (members := raft.state.members) and next_voters(members, raft.self_id, self._holding(1)) != members:
+            caught_up = await self._caught_up()
+            if (due := next_voters(raft.members, raft.self_id, caught_up)) == raft.members:
+                return
             await self._set(due)
 
     async def _set(self, members: Members) -> None:

@@ -11,9 +11,9 @@ from tests.sim.raft.world import LIVE_S_MAX, Mutation, World, _simulated
 
 
 @contextmanager
-def running(masters: int) -> Iterator[World]:
+def running(masters: int, seed: int = 1) -> Iterator[World]:
     """Yield a simulated cluster that has a leader and a few entries."""
-    world = World(1, Plan(masters=masters, drift=0.0), Mutation())
+    world = World(seed, Plan(masters=masters, drift=0.0), Mutation())
     with _simulated(world):
         for master in world.masters.values():
             master.start()

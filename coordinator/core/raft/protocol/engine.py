@@ -148,6 +148,12 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self.elections += role == CANDIDATE
         super()._SyncObj__setState(role)
 
+    def _SyncObj__onBecomeLeader(self) -> None:
+        super()._SyncObj__onBecomeLeader()
+        # A sole voter commits its no-op in this same tick, and learners would apply it.
+        if not self.otherNodes:
+            self._SyncObj__raftLog.sync()
+
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         # PySyncObj clears a pending transfer on an append from a later term, but not on a vote in that term. It would
         # then campaign against the leader that it just elected, bypassing leader stickiness.

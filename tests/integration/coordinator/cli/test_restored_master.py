@@ -34,7 +34,8 @@ async def test_master_refuses_a_different_set_of_masters(tmp_path: Path) -> None
 
     alone, whole = node(masters[0]), node(*masters)
     with pytest.raises(
-        ConfigError, match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3; .*--masters-only"
+        ConfigError,
+        match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3; .*restore the list",
     ):
         await alone.start()
     await whole.start()

@@ -46,8 +46,8 @@ METHODS: list[MethodDescriptor] = [
     for file in (cluster_pb2, cron_pb2, session_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
-    # An empty request validly transfers leadership, which would fail the `unharmed` fixture.
-    if method.name != "TransferLeadership"
+    # Simple requests validly transfer leadership or remove a master, which would fail the `unharmed` fixture.
+    if method.name not in ("TransferLeadership", "RemoveMaster")
 ]
 
 
