@@ -15,8 +15,10 @@ from dataclasses import replace
 
 from coordinator.common.model import Member
 from coordinator.common.model.errors import CoordinatorError, MasterRemoved
+from coordinator.core.machine.masters import members_in
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.membership import MembershipChanges
+from coordinator.core.raft.protocol.entry import payload_of
 from tests.sim.raft.checks import Violation
 from tests.sim.raft.faults import KINDS, Plan
 from tests.sim.raft.master import Master
@@ -76,7 +78,7 @@ class ResizingWorld(World):
         self._is_growing = True
         self._is_operating = True
         self._joining = ""
-        self._newest: tuple[int, tuple[Member, ...]] = (0, ())
+        self._newest: tuple[int, tuple[Member, ...]] = (1, ())
         self.voter_counts = [len(self._initial)]
         """Each number of voters that was committed, in order."""
         for master in self.masters.values():
@@ -84,11 +86,12 @@ class ResizingWorld(World):
         self.after(1.0, self._operate)
 
     def committed_members(self) -> tuple[Member, ...]:
-        """Return the newest list that any master has applied."""
-        for master in self.masters.values():
-            if master.node is not None and master.node.state.index > self._newest[0]:
-                self._newest = master.node.state.index, master.node.state.members
-        return self._newest[1] or tuple(_member(id) for id in self._initial)
+        """Return the newest list that any master has committed."""
+        index, members = self._newest
+        while (committed := self.checks.committed.get(index + 1)) is not None:
+            index, members = index + 1, members_in(payload_of(committed[1])) or members
+        self._newest = index, members
+        return members or tuple(_member(id) for id in self._initial)
 
     def committed_ids(self) -> list[str]:
         return [each.id for each in self.committed_members()]
