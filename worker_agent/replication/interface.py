@@ -77,6 +77,8 @@ class ShardView:
     """Sequence number at which the shard's first stores start."""
     has_absent: bool = False
     """A worker has dropped out of the shard, and may return."""
+    min_in_sync: int = 0
+    """The cluster's minimum. This worker's own applies if it is higher."""
 
 
 # Events and actions. A commit creates about twenty, and a frozen dataclass takes ten times as long as a Struct.

@@ -333,7 +333,7 @@ def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path
         for _ in range(20):
             net.turn()
         assert net.masters[leader].voters.disk_for(old) == "elsewhere"
-        assert net.masters[leader].voters.has_pending_admission
+        assert net.masters[leader].voters.has_pending_change
         assert not net.masters[old].voters.is_active_voter
         net.stop(leader)
         fleet_.turns(300)
@@ -354,9 +354,8 @@ def test_one_admission_at_a_time(tmp_path: Path) -> None:
         fleet_.lose_disk(second)
         fleet_.turns(50)
         outcomes = [fleet_.admit(first), fleet_.admit(second)]
-        assert outcomes[1] == [FAIL_REASON.REQUEST_DENIED]
         fleet_.run(lambda: outcomes[0])
-        assert outcomes[0] == [FAIL_REASON.SUCCESS]
+        assert outcomes == [[FAIL_REASON.SUCCESS], [FAIL_REASON.REQUEST_DENIED]]
         fleet_.replace(second)
         admit = command_pb2.AdmitMaster(master_id=first, disk_id="x")
         payload = command_pb2.Command(admit_master=admit).SerializeToString()
