@@ -434,7 +434,8 @@ class StateCore:
     def check_space(self, shard: HostedShard, *, is_large: bool = False) -> None:
         """Raise Overloaded if a shard's disks are too full for more data."""
         if self.disk_levels:
-            space.check_space(self.disk_levels, shard.in_sync, self._settings.min_in_sync, is_large=is_large)
+            min_in_sync = max(self._settings.min_in_sync, shard.min_in_sync)
+            space.check_space(self.disk_levels, shard.in_sync, min_in_sync, is_large=is_large)
 
     def _check_last_copy(self, shard: HostedShard, user: str, keys: Collection[str]) -> None:
         """A corrupt last copy stays in service. A record that cannot be applied to it would block all of its users."""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from worker_agent.telemetry.cgroups import read_limits, read_text, usable_cores
+from worker_agent.process.cgroup_limits import read_limits, read_text, usable_cores
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100

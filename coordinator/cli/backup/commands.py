@@ -13,7 +13,7 @@ from coordinator.cli.backup.encryption import parse_recipient
 from coordinator.cli.backup.file import BackupFile, read_backup
 from coordinator.cli.backup.load import load_user_state
 from coordinator.cli.backup.options import identity_option
-from coordinator.cli.backup.recover import MASTER_ID, WORKER_ID, recover
+from coordinator.cli.backup.recover import recover
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import CONFIG_NAME, master_settings
 from coordinator.common.console.formatting import local_time, size
@@ -153,9 +153,7 @@ def recover_here(
     text = join_lines(
         f"restored {source.users} users from {source.path.name}, taken {taken}",
         "It will write its own backups to the same place; for a trial, first remove [backup] from its configuration.",
-        "next: start it with",
-        f"  coordinator --config {config} --id {MASTER_ID}",
-        f"  worker-agent --config {config} --id {WORKER_ID}",
+        f"next: clusterctl serve --dir {directory} --host ADDRESS --app MODULE:APP",
     )
     session.show({"file": source.path.name, "users": source.users, "config": str(config)}, lambda: text)
 

@@ -22,15 +22,16 @@ from coordinator.common.runtime.files import make_private_directory, remove_tree
 from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored_id, restored_state, restored_term
 from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
 from coordinator.dev.local_cluster import LocalCluster, make_config
+from coordinator.dev.machine import MARKER_NAME, Machine
 from coordinator.features.backups.location import Location
 
-MASTER_ID, WORKER_ID = "m1", "w1"
+MACHINE_NAME, MASTER_ID, WORKER_ID = "1", "m1", "w1"
 
 
 def recover(url: str, identity_path: Path | None, directory: Path, pause_cron: bool, report: Report) -> BackupFile:
     """Restore a file, or the newest backup in a directory or bucket. A failure leaves `directory` empty."""
     require_empty(directory)
-    make_private_directory(directory)
+    Machine(directory, MACHINE_NAME).create()
     try:
         with tempfile.TemporaryDirectory(dir=directory) as scratch:
             path = Path(url) if Path(url).is_file() else _fetch_newest(Location(url), Path(scratch))
@@ -39,7 +40,8 @@ def recover(url: str, identity_path: Path | None, directory: Path, pause_cron: b
             _load(backup, config, directory, report)
         write_durably(directory / CONFIG_NAME, render(config, all_secrets=True).encode())
     except BaseException:
-        (directory / CONFIG_NAME).unlink(missing_ok=True)
+        for name in (CONFIG_NAME, MARKER_NAME):
+            (directory / name).unlink(missing_ok=True)
         for name in ("certificates", "data", "logs"):
             remove_tree(directory / name)
         raise
@@ -67,8 +69,9 @@ def _write_master(backup: BackupFile, directory: Path, options: RestoreOptions) 
         security=replace(old.security, directory=new.security.directory),
         discovery=new.discovery,
         masters=new.masters,
+        masters_changed=False,
         workers=(replace(worker, id=WORKER_ID, stateless=False, **_addresses(new)),),
-        placement=replace(old.placement, replicas=1),
+        placement=replace(old.placement, replicas_follow_workers=True),
         state=replace(old.state, min_in_sync=1),
     )
     make_private_directory(certificates := directory / config.security.directory)
@@ -76,7 +79,8 @@ def _write_master(backup: BackupFile, directory: Path, options: RestoreOptions) 
         write_durably(certificates / Path(name).name, content)
     cluster_id = restored_id(backup.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     state = restored_state(backup.masters, cluster_id, options)
-    state = replace(state, settings=replace(state.settings, replicas=1))
+    replicas_max = state.settings.replicas_max or state.settings.replicas  # They return as machines join.
+    state = replace(state, settings=replace(state.settings, replicas=1, min_in_sync=1, replicas_max=replicas_max))
     data = directory / config.data_directory / MASTER_ID
     restore_data_directory(data, f"{config.name}/{MASTER_ID}", [MASTER_ID], state, restored_term(backup.masters))
     return config

@@ -24,6 +24,7 @@ from tests.support.samples import block
 from tests.support.servers.brokers import ENCODED_PASSWORD, PASSWORD
 from tests.support.servers.programs import require_program
 from tests.support.servers.s3 import SEAWEEDFS, running_s3
+from tests.support.serving import Served, loopback_hosts
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
@@ -65,13 +66,16 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
     key.write_text(str(KEY))
     assert Location(url).backups()[-1].name in (output := clusterctl(*command).output), output
     assert "never overwrites" in clusterctl(*command).output
-    with Cluster(new, existing=load(new / "cluster.toml")) as cluster:
-        assert cluster.config.backup == old.config.backup
-        cluster.start()
-        cluster.wait_ready()
-        with ClusterClient([cluster.config.masters[0].grpc_address], credentials=old.credentials()) as client:
+    served = Served(new, *loopback_hosts(1))
+    try:
+        served.start("--host", served.host, "--app", "worker_agent.examples.agent:app")
+        assert "ONE copy" in served.wait_serving()
+        assert (config := load(served.config)).backup == old.config.backup
+        with ClusterClient([config.masters[0].grpc_address], credentials=old.credentials()) as client:
             assert client.blobs.get("ann", "photo") == PHOTO
             client.state.put("ann", "key", b"new")
+    finally:
+        served.kill()
 
 
 def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
