@@ -26,7 +26,7 @@ from worker_agent.storage.store import ShardStore
 FILL_BYTES_PER_S = 200 << 20
 """The disk is measured again before writes at this rate could make it low, within the next two bounds."""
 MEASURE_S_MIN, MEASURE_S_MAX = 0.1, 5.0
-INTERVAL_S = 2.0
+INTERVAL_S = 5.0
 FREE_BYTES_KEPT = 4 << 20
 """Free pages that a store keeps unless the disk is low. Trimming its log frees 2 MiB, which it soon needs again."""
 PURGE_TIME_SHARE = 0.05

@@ -455,7 +455,9 @@ class StateCore:
 
         def on_applied(applied: Submitted) -> None:
             if not applied.cancelled() and not applied.exception() and self._is_below_min_in_sync(shard):
-                _detach(self._wait_for_min_in_sync(shard, applied.result())).add_done_callback(pass_on)
+                waiting = _detach(self._wait_for_min_in_sync(shard, applied.result()))
+                waiting.add_done_callback(pass_on)
+                acknowledged.add_done_callback(lambda _: waiting.cancel())
             else:
                 pass_on(applied)
 

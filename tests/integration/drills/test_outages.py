@@ -90,6 +90,7 @@ def test_every_metric_that_the_product_reads_is_emitted(operator: Operator) -> N
         constants = (node.value for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Constant))
         missing |= METRICS.keys() & set(constants)
     missing -= {*DEPEND_ON_THE_HOST, "demand_forecast"}  # A forecast needs hours of history.
+    missing.remove("backup_overdue")  # Only with a [backup] section; see test_scheduled_backups.py.
     assert "throttled_slots" in missing
 
     def has_seen_all() -> bool:

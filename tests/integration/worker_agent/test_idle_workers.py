@@ -36,6 +36,7 @@ WORKER_TIMERS = {
 MASTER_TIMERS = {
     "RaftNode._set_timer",
     "LeaderDriver._run_step",
+    "MembershipChanges.run",
     "Monitor.lead",
     "Histograms.lead",
     "Histograms.watch",

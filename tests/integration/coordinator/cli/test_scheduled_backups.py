@@ -70,7 +70,8 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
     try:
         served.start("--host", served.host, "--app", "worker_agent.examples.agent:app")
         assert "ONE copy" in served.wait_serving()
-        assert (config := load(served.config)).backup == old.config.backup
+        config = load(served.config)
+        assert config.backup == old.config.backup
         with ClusterClient([config.masters[0].grpc_address], credentials=old.credentials()) as client:
             assert client.blobs.get("ann", "photo") == PHOTO
             client.state.put("ann", "key", b"new")

@@ -22,7 +22,7 @@ from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.full
 
-BASELINE = "be589cc2"
+BASELINE = "e1d07850"
 """The earlier commit. Replace it with the tag of the last release once there is one."""
 PREVIOUS_CLUSTER_VERSION = 2
 

@@ -257,6 +257,7 @@ async def test_a_write_is_not_acknowledged_on_too_few_replicas() -> None:
         shard.in_sync_count = 1
         shard.apply_next()
         shard.apply_next()
+        await asyncio.sleep(0)  # The applied writes begin to wait.
         tasks = asyncio.all_tasks()
         with pytest.raises(TimedOut, match="it may still be"):
             await worker.core.write(put("a", request_id="r1"), scope(SOON_S))

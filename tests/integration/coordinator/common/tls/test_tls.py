@@ -178,7 +178,7 @@ async def is_forbidden(channel: Any, method: str) -> bool:
         assert refusal is None or refusal.code() is not grpc.StatusCode.UNAUTHENTICATED, refusal.details()
         return False
     # These are checked only once the role has passed.
-    if any(reason in str(refusal.details()) for reason in ("is not a member", "only a running task")):
+    if any(reason in str(refusal.details()) for reason in ("is not a member", "only a running task", "a master needs")):
         return False
     assert f"may not call {method.rpartition('.')[2]}: its role is" in str(refusal.details())
     return True
