@@ -264,3 +264,69 @@ async def test_cancelling_a_parent_cancels_its_descendants_except_detached_ones(
         with pytest.raises(TaskCancelled):
             await outcome
     assert await tester.result(ids["detached"]) == "ran"
+
+
+async def test_a_plain_handler_is_interrupted_at_its_next_call() -> None:
+    """Its thread cannot be cancelled."""
+    app, started = App(), threading.Event()
+
+    @app.task(serial=True, on_busy="interrupt")
+    def chat(ctx: BlockingContext, text: str) -> str:
+        texts = text + "".join(each.arguments["text"] for each in ctx.take_pending())
+        while len(texts) < 2:
+            ctx.emit("thinking")
+            started.set()
+        return texts
+
+    async with AppTester(app) as tester:
+        turn = tester.send("chat", {"text": "a"}, user="ann")
+        await asyncio.to_thread(started.wait)
+        message = tester.send("chat", {"text": "b"}, user="ann")
+        assert [await tester.result(each) for each in (turn, message)] == ["ab", "ab"]
+
+
+async def test_a_cancelled_message_does_not_return_from_a_cancelled_turn() -> None:
+    """The message behind it does."""
+    chat = Chat()
+    turn, cancelled, kept = map(chat.send, "abc")
+    assert await chat.calls.get() == "abc"
+    for each in (cancelled, turn):
+        chat.tester.cancel(each)
+    for each in (cancelled, turn):
+        with pytest.raises(TaskCancelled):
+            await chat.tester.result(each)
+    chat.may_answer.set()
+    assert (await chat.tester.result(kept), chat.tester.state["ann"]["history"]) == ("c", ["c"])
+
+
+async def test_messages_stay_taken_through_two_waits_and_share_a_cancellation() -> None:
+    """The waiting turn holds up nobody, gets their signals, and cancels its child although it is suspended."""
+    app = App()
+
+    @app.task
+    async def leaf(ctx: Context) -> None:
+        await ctx.sleep(600)
+
+    @app.task(serial=True)
+    async def chat(ctx: Context, text: str) -> str:
+        texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
+        await ctx.state.append("history", texts)
+        if text == "a":
+            await ctx.submit(leaf)
+            for name in ("first", "second"):
+                await ctx.wait_for(name, timeout_s=600)
+        return texts
+
+    async with AppTester(app) as tester:
+        taker, taken = (tester.send(chat, {"text": text}, user="ann") for text in "ab")
+        await tester.advance(0)
+        assert await tester.run(chat, {"text": "c"}, user="ann") == "c"
+        await tester.signal(taken, "first")
+        assert tester.waits_for(taker) == ["second"]
+        assert await tester.run(chat, {"text": "d"}, user="ann") == "d"
+        tester.cancel(taker)
+        (child,) = tester.children
+        for each in (taker, taken, child):
+            with pytest.raises(TaskCancelled):
+                await tester.result(each)
+        assert tester.state["ann"]["history"] == ["ab", "c", "d"]

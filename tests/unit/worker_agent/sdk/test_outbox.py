@@ -65,6 +65,29 @@ async def wait_for_reminder(ctx: Context, sleep_s: float) -> int:
 
 
 @app.task
+async def call_later_in_step(ctx: Context) -> int:
+    return int(await ctx.step("call", ctx.call, "tick", delay_s=100))
+
+
+@app.task
+async def nag(ctx: Context) -> int:
+    reminder = await ctx.submit("tick", delay_s=1)
+    await ctx.schedule("beat0", "tick", every_s=60)
+    await ctx.wait_for("approval")
+    return int(await ctx.result(reminder))
+
+
+@app.task
+async def replace_beat(ctx: Context) -> None:
+    await ctx.schedule("beat0", "tick", at=await ctx.now())
+
+
+@app.task(pool="other")
+async def hold(ctx: Context) -> None:
+    await ctx.wait_for("never")
+
+
+@app.task
 async def in_step(ctx: Context, call: str) -> None:
     async def change() -> None:
         await (ctx.submit("tick", delay_s=1) if call == "submit" else ctx.schedule("a", "tick", every_s=1))
@@ -160,3 +183,37 @@ async def test_a_bad_call_changes_nothing(
         with pytest.raises(error):
             await tester.run(task, arguments, user=user)
         assert (tester.schedules("ann"), tester.children) == ({}, {})
+
+
+async def test_a_step_can_call_a_delayed_child() -> None:
+    """It would otherwise wait for its own commit."""
+    async with AppTester(app) as tester:
+        assert await tester.run(call_later_in_step, user="ann") == 1
+
+
+async def test_a_replay_does_not_restore_a_schedule_that_was_deleted_during_the_wait() -> None:
+    """Nor does it repeat the reminder."""
+    async with AppTester(app) as tester:
+        task_id = await tester.start(nag, user="ann")
+        assert list(tester.schedules("ann")) == ["beat0"]
+        await tester.run(stop, user="ann")
+        await tester.signal(task_id, "approval")
+        assert await tester.result(task_id) == 1
+        await tester.advance(600)
+        assert (tester.state["ann"]["ticks"], tester.schedules("ann")) == (1, {})
+
+
+async def test_a_replacement_in_another_pool_waits_for_the_unfinished_run() -> None:
+    """That holds even if the name is deleted in between."""
+    async with AppTester(app) as tester:
+        await tester.run(start, {"task": "hold"}, user="ann")
+        await tester.advance(60)
+        held = tester.schedules("ann")["beat0"].last_run
+        assert held
+        for turn in (stop, replace_beat):
+            await tester.run(turn, user="ann")
+        await tester.advance(600)
+        assert not tester.state["ann"]
+        tester.cancel(held.task_id)
+        await tester.advance(600)
+        assert (tester.state["ann"]["ticks"], tester.schedules("ann")["beat0"].state) == (1, "finished")

@@ -528,3 +528,21 @@ async def test_a_failure_that_was_compensated_is_final_and_says_so() -> None:
         with pytest.raises(RuntimeError, match=advice):
             await run(tester)
     assert calls == ["ship", "refund"]
+
+
+async def test_a_conflict_neither_repeats_a_step_nor_restores_deleted_state() -> None:
+    """The step would get other arguments, so the task fails."""
+    asked = []
+
+    def handler(ctx: BlockingContext) -> None:
+        history = ctx.state.get("history", [])
+        ctx.step("ask", asked.append, history)
+        ctx.emit("answered")
+        tester.state["ann"].clear()
+        ctx.state.put("history", [*history, "reply"])
+
+    tester = serve(handler)
+    tester.state["ann"]["history"] = ["secret"]
+    with pytest.raises(TaskFailed, match="StaleRead: another writer changed state key 'history'"):
+        await tester.result(await tester.start("task", user="ann"))
+    assert (asked, tester.state["ann"]) == ([["secret"]], {})

@@ -365,3 +365,41 @@ async def test_a_bad_wait_changes_nothing(call: Callable[[Context], Awaitable[No
     with pytest.raises(InvalidRequest):
         await tester.run("work", user="ann")
     assert not tester.state["ann"]
+
+
+async def test_buffered_signals_are_limited_in_size() -> None:
+    """A refused signal is not stored."""
+
+    async def work(ctx: Context) -> list[str]:
+        await ctx.wait_for("go")
+        return [(await ctx.wait_for("item", timeout_s=1, default="-"))[0] for _ in range(5)]
+
+    tester = make_tester(work)
+    task_id = await tester.start("work")
+    for letter in "abcd":
+        await tester.signal(task_id, "item", letter * 60_000)
+    with pytest.raises(TooManySignals):
+        await tester.signal(task_id, "item", "e" * 60_000)
+    await tester.signal(task_id, "go")
+    assert await tester.result(task_id) == list("abcd-")
+
+
+async def test_a_pipeline_item_takes_its_signals_along() -> None:
+    """Both are there before its first stage takes one."""
+    app = App()
+
+    @app.task
+    async def first(ctx: Context) -> Any:
+        await ctx.sleep(1)
+        return await ctx.wait_for("open")
+
+    @app.task
+    async def second(ctx: Context, value: Any) -> list[Any]:
+        return [value, await ctx.wait_for("open")]
+
+    app.pipeline("gates", first, second)
+    tester = AppTester(app)
+    item = await tester.start("gates", user="ann")
+    for value in (1, 2):
+        await tester.signal(item, "open", value)
+    assert await tester.result(item) == [1, 2]

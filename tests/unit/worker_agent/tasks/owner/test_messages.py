@@ -156,3 +156,15 @@ def test_only_a_serial_task_can_interrupt(fleet: Fleet, name: str) -> None:
     """The option is refused, not ignored."""
     with pytest.raises(InvalidRequest, match="cannot interrupt"):
         fleet.submit(name, user="ann", on_busy=ON_BUSY["interrupt"])
+
+
+def test_serial_order_holds_across_classes_and_cancellations() -> None:
+    """A cancelled task holds up nobody, and other users do not wait."""
+    line = Line()
+    cancelled, *tasks = line.chat(), line.chat(priority="P4"), line.chat(priority="P0")
+    other = line.submit("chat", user="bob")
+    assert line.assigned[1].finish() == other
+    line.cancel(cancelled)
+    line.finish("FAILED")
+    line.wait(2)
+    assert [(len(line.assigned), line.finish()) for _ in range(3)] == [(1, each) for each in (line.taker, *tasks)]

@@ -64,3 +64,13 @@ def test_an_item_keeps_its_signals_and_is_deleted_as_a_whole(fleet: Fleet) -> No
     fleet.finish()
     fleet.sweep(DAY_S)
     assert not fleet.worker.rows.users("", 1)
+
+
+def test_the_callers_limits_apply_to_every_stage(fleet: Fleet) -> None:
+    """A caller who forbids retries gets none in later stages either."""
+    fleet.attach()
+    item = fleet.submit("line", attempts_max=1, timeout_s=77)
+    fleet.finish()
+    assert (fleet.assigned[0].assignment.name, fleet.assigned[0].assignment.timeout_s) == ("second", 77)
+    fleet.finish("FAILED")
+    assert fleet.states(item) == "failed"
