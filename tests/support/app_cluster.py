@@ -9,7 +9,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -34,11 +34,12 @@ def app_cluster(
     masters: int = 1,
     workers: int = 2,
     change: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
+    deferred: Sequence[str] = (),
     **worker_settings: Any,
 ) -> Iterator[LocalCluster]:
     """Start a cluster with four shards and fast retries, and wait until every worker takes tasks.
 
-    The app's module may be in the repository or in `directory`.
+    The app's module may be in the repository or in `directory`. The `deferred` workers wait for `start_all`.
     """
     worker_settings.setdefault("step_grace_s", worker_settings.get("stop_grace_s", 5.0))
 
@@ -63,10 +64,17 @@ def app_cluster(
             for module in modules:
                 (links / module.name).symlink_to(module)
             patch.setenv("PYTHONPATH", str(links), prepend=os.pathsep)
-        cluster.start()
+        cluster.start(each for each in cluster.master_ids + cluster.worker_ids if each not in deferred)
         cluster.wait_ready()
         wait_for_instances(cluster)
         yield cluster
+
+
+def start_all(cluster: LocalCluster) -> None:
+    """Start the daemons that are not running, and wait until every worker takes tasks."""
+    cluster.start()
+    cluster.wait_ready()
+    wait_for_instances(cluster)
 
 
 def wait_for_instances(cluster: LocalCluster) -> None:

@@ -106,9 +106,13 @@ async def signing_proxy(user: User, gateways: list[str]) -> AsyncIterator[str]:
 
 
 def conformance_command() -> list[str | Path]:
-    """Install the conformance suite, and return the command that tests a server."""
+    """Install the conformance suite, and return the command that takes a URL, a revision and scenarios."""
     node, directory = require_program(NODE), cache_directory() / f"npm-mcp-conformance-{CONFORMANCE_VERSION}"
     package, path = "@modelcontextprotocol/conformance", {"PATH": f"{node.parent}{os.pathsep}{os.environ['PATH']}"}
     install = ["npm", "install", f"--prefix={directory}", "--ignore-scripts", f"{package}@{CONFORMANCE_VERSION}"]
     create_once(directory, lambda: run(install, "installing MCP's conformance suite", path))
-    return [node, directory / "node_modules" / package / "dist/index.js", "server"]
+    return [
+        node,
+        Path(__file__).with_name("mcp_conformance.mjs"),
+        directory / "node_modules" / package / "dist/index.js",
+    ]

@@ -7,7 +7,7 @@ from typing import Any
 
 from worker_agent import App, Context, PermanentError
 
-SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "shared": 10, "batch": 8}
+SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "batch": 8}
 """Per instance."""
 
 app = App()
@@ -49,28 +49,10 @@ def together(label: list[str]) -> list[Any]:
 
 
 @app.task(serial=True)
-async def turn(ctx: Context, gate: str, label: str, failures: int = 0) -> str:
+async def turn(ctx: Context, gate: str, label: str) -> str:
     await ctx.state.append("history", label)
     await hold(gate, label)
-    if ctx.attempt <= failures:
-        raise ConnectionError(label)
     return label
-
-
-@app.task(serial=True)
-async def take(ctx: Context, gate: str, label: str) -> list[str]:
-    await hold(gate, label)
-    labels = [label, *(each.arguments["label"] for each in await ctx.take_pending())]
-    await ctx.state.append("history", *labels)
-    await hold(gate, f"{label}-took")
-    return labels
-
-
-@app.task(serial=True, on_busy="interrupt", attempts_max=1)
-async def chat(ctx: Context, gate: str, label: str) -> list[str]:
-    labels = [label, *(each.arguments["label"] for each in await ctx.take_pending())]
-    await ctx.step("answer", hold, gate, labels[-1])
-    return labels
 
 
 @app.task
@@ -80,6 +62,14 @@ async def fragile(ctx: Context, gate: str, label: str) -> None:
     await ctx.state.append("history", label)
     if not is_open(gate, label):
         raise ConnectionError(label)
+
+
+@app.task
+async def resume(ctx: Context, gate: str, label: str) -> None:
+    """It waits between two steps."""
+    await ctx.step("first", note, gate, f"{label}-first")
+    await hold(gate, label)
+    await ctx.step("second", note, gate, f"{label}-second")
 
 
 @app.task
@@ -124,12 +114,10 @@ async def nap(ctx: Context, seconds: float) -> float:
 
 
 @app.task(cross_user=True)
-async def family(ctx: Context, other: str, fails: bool = False) -> None:
+async def family(ctx: Context, other: str) -> None:
     """It emits the ids of its own user's child, another user's, and a detached one."""
     children = [await ctx.submit(collect, user=user) for user in (ctx.user, other)]
     await ctx.emit([*children, await ctx.submit(collect, {"count": 1}, detached=True)])
-    if fails:
-        raise PermanentError("the parent fails")
     await ctx.result(children[1])
 
 

@@ -14,9 +14,9 @@ def note(path: str, line: str) -> None:
 
 
 @app.task
-async def chat(ctx: Context, message: str, path: str, reads: bool = True) -> list[str]:
+async def talk(ctx: Context, message: str, path: str) -> list[str]:
     """Note each model call and each run in a file, and append the message twice."""
-    history = await ctx.state.tail("history", 2) if reads else []
+    history = await ctx.state.tail("history", 2)
     await ctx.step("model", note, path, message[:9])
     note(f"{path}.runs", message[:9])
     await asyncio.sleep(0.02)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
-from worker_agent import App, BlockingContext, Context, PermanentError
+from tests.support.apps import user_secrets
+from worker_agent import App, Context
 
 app = App()
+app.include(user_secrets.app)
 
 
 async def hold(gate: str) -> None:
@@ -24,21 +25,7 @@ async def chat(ctx: Context, text: str, gate: str = "", takes: bool = True) -> s
 
     texts = text + "".join(each.arguments["text"] for each in (await ctx.take_pending() if takes else ()))
     await ctx.step("answer", answer, texts)
-    if text == "!":
-        raise PermanentError("no answer")
     await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
-    return texts
-
-
-@app.task(serial=True)
-async def approve(ctx: Context, text: str) -> str:
-    texts = text + "".join(each.arguments["text"] for each in await ctx.take_pending())
-    await ctx.state.put("history", [*await ctx.state.get("history", []), texts])
-    if text == "a":
-        await ctx.emit(await ctx.submit("leaf", {"gate": "never"}))
-        await ctx.wait_for("first", timeout_s=600)
-        await ctx.emit("woken")
-        await ctx.wait_for("second", timeout_s=600)
     return texts
 
 
@@ -54,35 +41,6 @@ async def pause(gate: str) -> None:
     await hold(gate)
 
 
-@app.task(serial=True, on_busy="interrupt")
-def plain(ctx: BlockingContext, text: str) -> str:
-    texts = text + "".join(each.arguments["text"] for each in ctx.take_pending())
-    while len(texts) < 2:
-        ctx.emit("thinking")
-        time.sleep(0.02)
-    return texts
-
-
 @app.task(pool="other")
 async def leaf(gate: str) -> None:
     await hold(gate)
-
-
-@app.task
-async def middle(ctx: Context, gate: str) -> str:
-    return await ctx.submit("leaf", {"gate": gate})
-
-
-app.pipeline("line", leaf, leaf)
-
-
-@app.task
-async def parent(ctx: Context, gate: str, depth: int) -> None:
-    arguments = {"gate": gate}
-    attached = [await ctx.submit("leaf", arguments, delay_s=600)]
-    await ctx.sleep(0.1)  # A delayed child exists only once it has committed.
-    attached += [await ctx.call("middle", arguments), await ctx.submit("line", arguments)]
-    if depth:
-        attached.append(await ctx.submit("parent", {"gate": gate, "depth": depth - 1}))
-    await ctx.emit([await ctx.submit("leaf", arguments, detached=True), *attached])
-    await ctx.result(attached[-1])

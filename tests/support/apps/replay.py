@@ -10,15 +10,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel
-
-from worker_agent import App, BlockingContext, Context, PermanentError, Throttled
+from worker_agent import App, BlockingContext, Context, Throttled
 
 app = App()
-
-
-class Picture(BaseModel):
-    data: bytes
 
 
 def effect(path: str, what: str) -> int:
@@ -33,48 +27,6 @@ def pause(path: str) -> None:
     effect(path, "paused")
     while not os.path.exists(f"{path}.go"):
         time.sleep(0.01)
-
-
-async def fetch(who: str, delay_s: float) -> str:
-    await asyncio.sleep(delay_s)
-    return f"page of {who}"
-
-
-@app.task
-async def branches(ctx: Context) -> list[str]:
-    async def branch(who: str, delay_s: float) -> str:
-        return await ctx.step("summarize", str.upper, await ctx.step("fetch", fetch, who, delay_s))
-
-    summaries = await asyncio.gather(branch("ann", 0.1), branch("bob", 0))
-    if ctx.attempt == 1:
-        raise ConnectionError
-    return list(summaries)
-
-
-def charge(path: str, who: str) -> None:
-    if who == "A" and effect(path, "try") == 1:
-        raise ConnectionError("503")
-    effect(path, who)
-
-
-@app.task
-def charges(ctx: BlockingContext, path: str) -> None:
-    for who in "ABC":
-        try:
-            ctx.step("charge", charge, path, who)
-        except ConnectionError:
-            ctx.step("charge", charge, path, who)
-        if who == "A" and ctx.attempt == 1:
-            raise ConnectionError
-
-
-@app.task
-def remember(ctx: BlockingContext, path: str) -> Any:
-    reply = ctx.step("ask", repr, ctx.state.get("history", []))
-    ctx.emit(reply)
-    pause(path)
-    ctx.state.put("history", [reply])
-    return reply
 
 
 def tool(path: str) -> str:
@@ -93,18 +45,6 @@ def swallow(ctx: BlockingContext, path: str) -> Any:
     return outcome
 
 
-def draw(data: bytes) -> Picture:
-    return Picture(data=data)
-
-
-@app.task
-async def picture(ctx: Context, data: bytes) -> bytes:
-    drawn = await ctx.step("draw", draw, data)
-    if ctx.attempt == 1:
-        raise ConnectionError
-    return drawn.data
-
-
 @app.task
 def count(ctx: BlockingContext, path: str) -> Any:
     ctx.step("first", effect, path, "first")
@@ -113,22 +53,6 @@ def count(ctx: BlockingContext, path: str) -> Any:
     ctx.step("second", effect, path, "second")
     ctx.state.put("count", total := ctx.state.get("count", 0) + 1)
     return total
-
-
-@app.task
-def pay(path: str, fails_first: bool) -> int:
-    if fails_first and effect(path, "declined") == 1:
-        raise PermanentError("declined")
-    return effect(path, "paid")
-
-
-@app.task(attempts_max=1)
-def order(ctx: BlockingContext, path: str, child_fails: bool = False, waits: bool = True) -> Any:
-    child = ctx.submit("pay", {"path": path, "fails_first": child_fails})
-    receipt = ctx.result(child) if waits or ctx.attempt > 1 else None
-    if ctx.attempt == 1:
-        raise ConnectionError(child)
-    return receipt
 
 
 @app.task

@@ -37,21 +37,6 @@ async def remind(ctx: Context, delay_s: float, fails: bool = False, user: str | 
 
 
 @app.task
-async def await_reminders(ctx: Context) -> list[int]:
-    first = await ctx.result(await ctx.submit("tick", {"label": "a"}, delay_s=0.05))
-    return [first, await ctx.step("call", ctx.call, "tick", {"label": "b"}, delay_s=0.05)]
-
-
-@app.task
-async def approve(ctx: Context) -> list[int]:
-    reminder = await ctx.submit("tick", {"label": "reminder"}, delay_s=0.05)
-    await ctx.schedule("nag", tick, every_s=1)
-    await ctx.wait_for("approval")
-    await ctx.unschedule("nag")
-    return [ctx.attempt, await ctx.result(reminder)]
-
-
-@app.task
 def plan(ctx: BlockingContext, names: list[str], task: str = "tick", options: dict[str, Any] | None = None) -> str:
     """Return the name of the first error."""
     try:

@@ -129,25 +129,6 @@ async def chatter(ctx: Context, flood: int) -> None:
     print("unfinished", end="")
 
 
-@app.task(serial=True)
-async def serial_call(ctx: Context, names: list[str]) -> Any:
-    return await plain_call(ctx, names)
-
-
-@app.task(pool="single")
-async def plain_call(ctx: Context, names: list[str]) -> Any:
-    """Call the first of these tasks with the rest."""
-    return await ctx.call(names[0], {"names": names[1:]}) if names else None
-
-
-@app.task
-async def no_names(names: list[str]) -> list[str]:
-    return names
-
-
-app.pipeline("to_serial", no_names, serial_call)
-
-
 @app.task(cross_user=True)
 async def await_named(ctx: Context, path: str, give_up_s: float | None = None) -> Any:
     """Wait for the task whose id appears in a file. After giving up, wait until the file is gone."""

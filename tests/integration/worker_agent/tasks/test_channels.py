@@ -25,7 +25,7 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support import webhooks
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, start_all
 from tests.support.cluster import unique_name
 from tests.support.gateway import gateway_address
 from tests.support.servers import scripted_model
@@ -35,6 +35,7 @@ from tests.support.servers.scripted_model import ScriptedModel
 from tests.support.waiting import WAIT_S, wait_until
 from tests.support.webhooks import GoogleKey, Signed, sms, standard_request, twilio_request
 from tools.dev.conda_package import CondaPackage
+from tools.dev.environment import cache_directory, create_once, run
 
 pytestmark = pytest.mark.behaviour
 
@@ -85,12 +86,20 @@ def cluster(
         for name, value in (webhooks.ENVIRONMENT | model.environment).items():
             patch.setenv(name, value)
         directory = tmp_path_factory.mktemp("channels")
-        with app_cluster(directory, "tests.support.apps.channels:app", workers=3, change=change) as running:
+        app = "tests.support.apps.channels:app"
+        with app_cluster(directory, app, workers=3, change=change, deferred=["w3"]) as running:
             yield running
 
 
 @pytest.fixture(scope="module")
-def nginx(cluster: LocalCluster) -> Iterator[str]:
+def untrusted(cluster: LocalCluster) -> str:
+    """Start w3, and return the address of its gateway."""
+    start_all(cluster)
+    return gateway_address(cluster, "w3")
+
+
+@pytest.fixture(scope="module")
+def nginx(cluster: LocalCluster, untrusted: str) -> Iterator[str]:
     proxy = Proxy(require_program(NGINX), cluster)
 
     def is_listening() -> bool:
@@ -179,9 +188,9 @@ async def test_a_replay_after_its_task_is_gone_starts_nothing(cluster: LocalClus
 
 
 @full
-async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster) -> None:
+async def test_an_untrusted_instance_names_the_setting(cluster: LocalCluster, untrusted: str) -> None:
     """An instance that may not act for any user submits nothing, and asks the sender to try again."""
-    status, text = await deliver(gateway_address(cluster, "w3"), sms(sender := number(), "hi"))
+    status, text = await deliver(untrusted, sms(sender := number(), "hi"))
     assert status == 503
     assert "tasks.pools.other.cross_user_instances = true" in text
     assert "tasks.pools.other.cross_user_instances = true" in cluster.process("w3").log.read_text()
@@ -387,9 +396,9 @@ async def test_an_identical_message_is_a_new_turn(cluster: LocalCluster, model: 
 
 
 @full
-async def test_usage_includes_the_descendants(cluster: LocalCluster) -> None:
+async def test_usage_includes_the_descendants(cluster: LocalCluster, untrusted: str) -> None:
     """A child and a grandchild call the model, and the gateway is a stateless instance."""
-    async with chat_client(cluster, unique_name("ann"), gateway_address(cluster, "w3")) as client:
+    async with chat_client(cluster, unique_name("ann"), untrusted) as client:
         usage = (await ask(client, "delegate", "ab")).usage
     assert (usage.prompt_tokens, usage.completion_tokens) == (2 * 30, 2 * 12)
 
@@ -404,8 +413,10 @@ def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
         "OPENAI_BASE_URL": f"http://{gateway_address(cluster, 'w2')}/v1",
         "OPENAI_API_KEY": cluster.client().tokens.create(uuid4().hex, user=(ann := unique_name("ann"))),
     }
-    install = ["npm", "install", "--ignore-scripts", "--no-audit", "--prefix", str(tmp_path), NODE_CLIENT]
-    subprocess.run(install, env=environment, check=True)
+    directory = cache_directory() / f"npm-{NODE_CLIENT}"
+    install = ["npm", "install", "--ignore-scripts", "--no-audit", f"--prefix={directory}", NODE_CLIENT]
+    create_once(directory, lambda: run(install, "installing OpenAI's client", {"PATH": environment["PATH"]}))
+    (tmp_path / "node_modules").symlink_to(directory / "node_modules")
     script = shutil.copy(Path(webhooks.__file__).with_name("openai_client.mjs"), tmp_path)
     assert json.loads(subprocess.check_output([node, script], env=environment)) == {
         "models": MODELS,
@@ -421,11 +432,13 @@ def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 @full
-async def test_a_killed_gateway_does_not_repeat_a_turn(cluster: LocalCluster, model: ScriptedModel) -> None:
+async def test_a_killed_gateway_does_not_repeat_a_turn(
+    cluster: LocalCluster, untrusted: str, model: ScriptedModel
+) -> None:
     """A retry at another gateway streams the turn that the dead one had started. This test must be the last."""
     key = {"Idempotency-Key": "k"}
     model.hold(place := f"{(ann := unique_name('ann'))}/turn")
-    async with chat_client(cluster, ann, gateway_address(cluster, "w3"), default_headers=key) as client:
+    async with chat_client(cluster, ann, untrusted, default_headers=key) as client:
         first = await ask(client, "held", place, stream=True)
         await asyncio.to_thread(model.wait_held, place)
         cluster.kill("w3")

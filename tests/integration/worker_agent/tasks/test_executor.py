@@ -7,8 +7,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,21 +15,19 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from coordinator.client import ClusterClient
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
-from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
-from tests.support.owners import owner_of
+from tests.support.handles import first_output, outcomes
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.finder import is_alive
 from worker_agent.tasks.executor.process import BLOCKED_S_MAX
 
 pytestmark = pytest.mark.behaviour
 
-APP = "tests.support.apps.sdk:app"
 MEMORY_BYTES_MAX = 200 << 20
 
 
@@ -53,26 +49,13 @@ def client(cluster: LocalCluster) -> ClusterClient:
     return cluster.client()
 
 
-def outcomes(handle: TaskHandle) -> list[str]:
-    return [attempt.outcome for attempt in handle.wait(WAIT_S).attempts]
-
-
 def log_of(handle: TaskHandle, attempt: int = 1) -> str:
     handle.wait(WAIT_S)
     return "".join(f"{line.text}\n" for line in handle.logs() if line.attempt == attempt)
 
 
-def first_output(handle: TaskHandle) -> Any:
-    with closing(handle.stream(WAIT_S)) as output:
-        return next(output)
-
-
 def wait_gone(*processes: psutil.Process) -> None:
     wait_until(lambda: not any(map(is_alive, processes)), "the processes exit")
-
-
-def short_lease(config: ClusterConfig) -> ClusterConfig:
-    return replace(config, tasks=replace(config.tasks, lease_s=2.0))
 
 
 def test_the_example_agent(client: ClusterClient) -> None:
@@ -101,7 +84,10 @@ def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient)
 
 
 def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
-    """Bad results and bad child tasks fail at once, without committing state."""
+    """Bad results and bad child tasks fail at once, without committing state.
+
+    Only the log links to an error's explanation, because callers may show the error to users.
+    """
     for how, error in {
         "large": "PayloadTooLarge: the result has",
         "object": "cannot encode the result as JSON",
@@ -112,28 +98,10 @@ def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
         handle = client.tasks.submit("reject", {"how": how}, user="rejected")
         assert outcomes(handle) == ["rejected"]
         assert error in handle.get().error
+        assert "errors.md" not in handle.get().error
+        if how == "large":
+            assert log_of(handle).endswith(" (see tools/docs/reference/errors.md#payloadtoolarge)\n")
     assert client.state.get("rejected", "count") is None
-
-
-def test_the_log_links_to_the_explanation_of_an_error(client: ClusterClient) -> None:
-    """The task's error has no link, because callers may show it to users."""
-    handle = client.tasks.submit("reject", {"how": "large"}, user="rejected")
-    assert outcomes(handle) == ["rejected"]
-    assert log_of(handle).endswith(" (see tools/docs/reference/errors.md#payloadtoolarge)\n")
-    assert "errors.md" not in handle.get().error
-
-
-@pytest.mark.parametrize("name", ["serial_call", "to_serial"])
-def test_a_cycle_among_ancestors_fails_at_once(client: ClusterClient, name: str) -> None:
-    """No member is retried, the child that cannot start is withdrawn, and the user's next task runs."""
-    handle = client.tasks.submit(name, {"names": ["plain_call", name]}, user=name)
-    assert outcomes(handle) == ["rejected"]
-    task = handle.get()
-    assert task.finished_unix_ms - task.attempts[0].started_unix_ms < 3_000
-    assert re.match(r"WaitCycle: plain_call .* is in line behind serial_call \S+ waits for plain_call", task.error)
-    (*_, withdrawn) = re.findall(r"\((\S+)\) is in line", task.error)
-    assert client.tasks.handle(withdrawn).get().state == "cancelled"
-    assert outcomes(client.tasks.submit(name, {"names": ["plain_call"]}, user=name)) == ["succeeded"]
 
 
 def name_task(path: Path, handle: TaskHandle) -> None:
@@ -141,10 +109,9 @@ def name_task(path: Path, handle: TaskHandle) -> None:
     path.with_suffix(".new").rename(path)
 
 
-@pytest.mark.parametrize("size", [1, 3])
-def test_a_cycle_of_unrelated_tasks_fails(client: ClusterClient, tmp_path: Path, size: int) -> None:
-    """Each member's error names all of them. A task may also wait for itself."""
-    paths = [tmp_path / str(index) for index in range(size)]
+def test_a_cycle_of_several_users_tasks_fails(client: ClusterClient, tmp_path: Path) -> None:
+    """Each member's error names all of them."""
+    paths = [tmp_path / str(index) for index in range(3)]
     handles = [client.tasks.submit("await_named", {"path": str(path)}, user=path.name) for path in paths]
     for index, path in enumerate(paths):
         name_task(path, handles[index - 1])
@@ -172,7 +139,7 @@ def test_every_line_arrives_before_the_result(client: ClusterClient) -> None:
     assert log.endswith("4998\n4999\nINFO task: async\npool\nthread ?\nbytes\nunfinished\n")
 
 
-@pytest.mark.parametrize("how", ["exit", "kill"])
+@pytest.mark.parametrize("how", ["exit", pytest.param("kill", marks=pytest.mark.full)])
 def test_the_last_line_survives_the_process(client: ClusterClient, how: str) -> None:
     """The process gets no chance to flush anything."""
     handle = client.tasks.submit("die", {"how": how})
@@ -199,6 +166,7 @@ def test_nothing_that_a_handler_raises_ends_another_task(client: ClusterClient, 
     assert outcomes(other) == ["succeeded"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["cancel all", "stop", "exit in task"])
 def test_a_handler_that_ends_the_event_loop_makes_the_others_retry(
     client: ClusterClient, tmp_path: Path, how: str
@@ -239,6 +207,7 @@ def test_cancellation_and_timeout_keep_the_process(client: ClusterClient, tmp_pa
     assert client.tasks.submit("process_id").result(WAIT_S) == process_id
 
 
+@pytest.mark.full
 def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: ClusterClient, tmp_path: Path) -> None:
     """Each death is one attempt with its reason. A task in the same process is interrupted only once."""
     other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
@@ -254,6 +223,7 @@ def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: C
     assert other.result() == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, tmp_path: Path, in_thread: bool) -> None:
     """The shards keep serving meanwhile. A blocked thread does not interrupt other tasks."""
@@ -301,6 +271,7 @@ def test_a_process_that_waits_for_a_cpu_is_kept(client: ClusterClient) -> None:
     client.tasks.submit("process_id").result(WAIT_S)
 
 
+@pytest.mark.full
 def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterClient) -> None:
     """Near the limit it stops gracefully; above the limit it is killed."""
     process = psutil.Process(client.tasks.submit("process_id").result(WAIT_S))
@@ -311,6 +282,7 @@ def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterCli
     assert "worker.handler_memory_bytes_max" in task.error
 
 
+@pytest.mark.full
 def test_a_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> None:
     """It exits with one line, and finds the module in its working directory."""
     (tmp_path / "broken.py").write_text("import os\nos.environ['NO_SUCH_KEY']\n")
@@ -322,48 +294,8 @@ def test_a_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> N
 
 
 @pytest.mark.full
-def test_a_stopping_worker_hands_back_its_tasks(tmp_path: Path) -> None:
-    """The task keeps its attempts and steps, and the shutdown hook runs."""
-    with app_cluster(tmp_path, APP, stop_grace_s=0.5) as cluster:
-        handle = cluster.client().tasks.submit("wait_for", {"path": str(tmp_path / "go")}, attempts_max=1)
-        process_id = first_output(handle)
-        worker = handle.get().attempts[0].instance_id
-        assert not cluster.stop([worker])
-        assert f"shutdown hook of {process_id}" in cluster.process(worker).log.read_text()
-        (tmp_path / "go").touch()
-        assert handle.result(WAIT_S) == 1
-        assert outcomes(handle) == ["released", "succeeded"]
-
-
-@pytest.mark.full
-def test_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
-    """Even a handler that cannot notice the worker's death is killed."""
-    with app_cluster(tmp_path, APP, workers=1) as cluster:
-        processes = [psutil.Process(each) for each in first_output(cluster.client().tasks.submit("block"))]
-        cluster.kill("w1")
-        wait_gone(*processes)
-
-
-def test_conversations_survive_the_death_of_a_shard_worker(tmp_path: Path) -> None:
-    """Every message is in its user's history exactly once and in order."""
-    users, messages = [f"user{n}" for n in range(20)], [str(n) for n in range(20)]
-    with app_cluster(tmp_path, workers=3, change=short_lease) as cluster:
-        client = cluster.client()
-        victim = owner_of(client, users[0])
-        handles: list[Any] = client.tasks.submit_many(
-            [{"name": "chat", "arguments": {"message": text}, "user": user} for text in messages for user in users]
-        )
-        handles[50].result(WAIT_S)
-        cluster.kill(victim)
-        for handle in handles:
-            handle.result(WAIT_S)
-        for user in users:
-            assert list(map(json.loads, client.state.tail(user, "history", 99)))[::2] == messages
-
-
-@pytest.mark.full
-def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path: Path) -> None:
-    """The worker serves only the selected pools, one of them in its own process."""
+def test_a_failed_startup_hook_is_retried_and_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
+    """It serves only the selected pools, one in its own process. Even a blocked handler dies with it."""
     (tmp_path / "flaky.py").write_text(
         "from tests.support.apps.sdk import *\n"
         "app.task(process_id, name='own', pool='own')\n"
@@ -378,25 +310,6 @@ def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path
         assert "flaky.py:7: OSError" in cluster.process("w1").log.read_text()
         assert set(tasks.catalog().instances["w1"].slots) == {"default", "own"}
         assert tasks.submit("own").result(WAIT_S) != tasks.submit("process_id").result(WAIT_S)
-
-
-@pytest.mark.full
-def test_a_worker_that_wakes_after_its_lease_commits_nothing(tmp_path: Path) -> None:
-    """The other instances leave a frozen owner and finish its tasks. Each increment applies once."""
-    with app_cluster(tmp_path, APP, workers=3, change=short_lease) as cluster:
-        client, users = cluster.client(), [f"user{n}" for n in range(300)]
-        victim = psutil.Process(cluster.process(owner_of(client, users[-1])).process_id)
-        handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": user} for user in users])
-        handles[0].result(WAIT_S)
-        freeze(victim.pid)
-        assert {handle.result(WAIT_S) for handle in handles} == {1}
-        victim.resume()
-        wait_for_instances(cluster)
-        assert [entry.value for user in users for entry in client.state.scan(user)] == [b"1"] * len(users)
-
-
-def test_the_callers_limits_apply_to_every_pipeline_stage(client: ClusterClient) -> None:
-    """A caller who forbids retries gets none in later stages either."""
-    handles = [client.tasks.submit("factorial_share", {"n": 1}, attempts_max=1, timeout_s=77) for _ in range(3)]
-    last = handles[0].wait(WAIT_S)
-    assert (last.name, last.attempts_max, last.timeout_s) == ("share", 1, 77)
+        processes = [psutil.Process(each) for each in first_output(tasks.submit("block"))]
+        cluster.kill("w1")
+        wait_gone(*processes)

@@ -9,6 +9,7 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from typing import Any
 from uuid import uuid4
 
@@ -18,10 +19,12 @@ from click.testing import CliRunner
 from jsonschema_rs import Draft202012Validator
 
 from coordinator.cli.main import cli
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from tests.support.gateway import gateway_address, gateway_cluster
+from tests.support.app_cluster import app_cluster, start_all
+from tests.support.gateway import gateway_address
 from tests.support.waiting import eventually
 from tools.dev.environment import ROOT
 
@@ -33,8 +36,13 @@ MISSING = f"/v1/tasks/{0:016}-{0:024}"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    second = {"stateless": True, "gateway_tls": True, "stop_grace_s": 0.5}
-    with gateway_cluster(tmp_path_factory.mktemp("gateway"), {}, second) as cluster:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        first, second = config.workers
+        workers = first, replace(second, stateless=True, gateway_tls=True, stop_grace_s=0.5)
+        return replace(config, placement=replace(config.placement, replicas=1), workers=workers)
+
+    directory = tmp_path_factory.mktemp("gateway")
+    with app_cluster(directory, "tests.support.apps.gateway:app", change=change, deferred=["w2"]) as cluster:
         yield cluster
 
 
@@ -192,6 +200,7 @@ async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster:
     assert not [path for path in files if path.is_file() and secret.encode() in path.read_bytes()]
 
 
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_the_guide_works(cluster: LocalCluster) -> None:
     """The guide's curl commands run as written."""
@@ -203,8 +212,10 @@ def test_the_guide_works(cluster: LocalCluster) -> None:
     assert re.findall(r'"state": "(\w+)"', output) == ["succeeded", "succeeded", "waiting", "cancelled"]
 
 
+@pytest.mark.full
 async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: LocalCluster) -> None:
     """Over TLS: it fails its probe, still accepts work, and ends long waits and streams cleanly."""
+    await asyncio.to_thread(start_all, cluster)
     address = gateway_address(cluster, "w2")
     assert f"https://{address}" in clusterctl(cluster, "lb render traefik")
     tls: dict[str, Any] = {

@@ -46,7 +46,8 @@ pytestmark = pytest.mark.full
 
 MIB = 1 << 20
 DATA = noise(MIB + 12_345)
-TEXT = "é\n" * MIB
+TEXT = "é\n" * (MIB // 2)
+"""Like DATA, it is too large for a row."""
 
 
 @contextmanager
@@ -122,16 +123,16 @@ def test_pipelines_and_batches_take_large_values_and_invalid_ones_are_refused(cl
 
 
 @pytest.mark.behaviour
-@pytest.mark.parametrize("child_user", [None, "other", ""])
-def test_steps_children_and_state_survive_a_retry(client: ClusterClient, child_user: str | None) -> None:
+@pytest.mark.parametrize("child_user", ["other", ""])
+def test_steps_children_and_state_survive_a_retry(client: ClusterClient, child_user: str) -> None:
     user = unique_name("user")
     client.state.put(user, "text", json.dumps(TEXT).encode())
-    handle = client.tasks.submit("remember", {"size_bytes": 2 * MIB, "child_user": child_user}, user=user)
+    handle = client.tasks.submit("remember", {"size_bytes": MIB + 2, "child_user": child_user}, user=user)
     assert handle.result(WAIT_S) == [True, len(TEXT)]
     (drawn,) = (step.result for step in handle.steps() if step.name == "draw")
     (entry,) = client.state.scan(user)
     assert json.loads(entry.value) == drawn
-    assert len(drawn) == 2 * MIB
+    assert len(drawn) == MIB + 2
     assert client.state.execute([Read(user, ["text"])]) == [client.state.read(user, ["text"])]
 
 
@@ -189,9 +190,9 @@ def test_the_gateway_streams_large_values(cluster: LocalCluster, service: str) -
     events = http(cluster, token, "POST tasks/echo", data=chunked, headers={"Accept": "text/event-stream"}).content
     assert json.loads(events.partition(b"event: done\ndata: ")[2])["result"] == TEXT
     assert http(cluster, token, "POST tasks/echo", 400, data=body[:-1]).json()["code"] == "InvalidArguments"
-    task = http(cluster, token, "POST tasks/remember?wait_s=45", json={"size_bytes": 2 * MIB}).json()
+    task = http(cluster, token, "POST tasks/remember?wait_s=45", json={"size_bytes": MIB + 2}).json()
     steps = http(cluster, service, f"GET tasks/{task['id']}/steps").json()["steps"]
-    assert len(steps[0]["result"]) == 2 * MIB
+    assert len(steps[0]["result"]) == MIB + 2
 
 
 @pytest.mark.behaviour

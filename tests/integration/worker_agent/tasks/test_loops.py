@@ -23,7 +23,7 @@ YEARLY = "0 0 1 1 *"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with app_cluster(tmp_path_factory.mktemp("loops"), "tests.support.apps.loops:app", workers=3, masters=3) as running:
+    with app_cluster(tmp_path_factory.mktemp("loops"), "tests.support.apps.loops:app", masters=3) as running:
         yield running
 
 
@@ -48,6 +48,14 @@ def wait_for_beats(client: ClusterClient, users: list[str]) -> None:
     wait_until(lambda: all(len(beats(client, user)) > before[user] for user in users), "every user has run again")
 
 
+def wait_for_ticks(client: ClusterClient, users: list[str]) -> None:
+    def ticks(user: str) -> int:
+        return int(entry.value) if (entry := client.state.get(user, "tick")) else 0
+
+    before = {user: ticks(user) for user in users}
+    wait_until(lambda: all(ticks(user) >= before[user] + 2 for user in users), "the users' own schedules run")
+
+
 def wait_for_count(client: ClusterClient, job: str, count: int) -> None:
     def reasons() -> list[str]:
         return [each.reason for each in client.cron.history(job_id=job, latest=2).launches]
@@ -68,7 +76,10 @@ def test_a_loop_without_its_task_does_nothing(cluster: LocalCluster) -> None:
 
 
 def test_a_loop_follows_its_job_and_runs_once_for_each_time(cluster: LocalCluster) -> None:
-    """Users enable it before the job exists. It is edited, paused and resumed, and a worker and the leader die."""
+    """Users enable it before the job exists. It is edited, paused and resumed, and a worker and the leader die.
+
+    The users' own schedules also outlast the split and the failovers.
+    """
     client = cluster.client()
     assert client.tasks.submit("tick", user="outsider").result(WAIT_S) == 1  # A task of the included app.
     assert "no job runs it" in ctl(cluster, "schedules", "enable-loop", "beat", "--user", USERS[0])
@@ -99,11 +110,15 @@ def test_a_loop_follows_its_job_and_runs_once_for_each_time(cluster: LocalCluste
     client.cron.set_paused("job", False)
     wait_for_beats(client, users)
 
+    for user in users:
+        client.schedules.create("clock", "tick", user=user, every_s=1)
     client.shards.split(client.state.describe_user(users[0]).shard_id)
     wait_for_beats(client, users)
+    wait_for_ticks(client, users)
     for victim in (client.cron.list(job_id="job").jobs[0].job.owner, cluster.wait_leader()):
         cluster.kill(victim)
         wait_for_beats(client, users)
+        wait_for_ticks(client, users)
     client.users.resume(suspended)
     wait_for_count(client, "job", 10)
 

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support import attributes
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S
@@ -35,6 +37,7 @@ REPLACED = {
 }
 
 
+@pytest.mark.full
 def test_a_handler_process_replaces_only_the_listed_attributes(tmp_path: Path) -> None:
     """It is compared with a plain interpreter that has imported the same libraries."""
     (tmp_path / "described.py").write_text(APP)

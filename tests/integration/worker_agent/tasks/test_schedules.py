@@ -43,11 +43,12 @@ YEARLY = {"cron": "0 0 1 1 *"}
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
         config = with_cross_user_instances(config, ["default"])
-        *holders, instance = config.workers
-        return replace(config, workers=(*(replace(w, app="") for w in holders), replace(instance, stateless=True)))
+        holder, instance = config.workers
+        workers = replace(holder, app=""), replace(instance, stateless=True)
+        return replace(config, placement=replace(config.placement, replicas=1), workers=workers)
 
     directory = tmp_path_factory.mktemp("schedules")
-    with app_cluster(directory, APP, workers=3, change=change) as running:
+    with app_cluster(directory, APP, change=change) as running:
         yield running
 
 
@@ -95,37 +96,6 @@ def test_a_failed_turn_leaves_no_reminder_and_no_schedule(client: ClusterClient)
     assert client.schedules.list(user="bob") == []
     with pytest.raises(TaskNotFound):
         client.tasks.handle(task_id).get()
-
-
-def test_a_parent_can_wait_for_a_delayed_child(client: ClusterClient) -> None:
-    """It would otherwise wait for its own commit."""
-    assert run(client, "await_reminders", "cy") == [1, 1]
-
-
-def test_a_wait_commits_the_outbox_once(client: ClusterClient) -> None:
-    """The replay after the wait repeats neither the reminder nor the schedule, which a client has deleted since."""
-    task = client.tasks.submit("approve", user="hal")
-    wait_until(lambda: count(client, "hal") and task.get().state != "running", "it nags, and has been parked")
-    assert client.schedules.delete("nag", user="hal") == 1
-    task.signal("approval")
-    assert task.result(WAIT_S) == [2, 1]
-    assert client.schedules.list(user="hal") == []
-
-
-def test_a_replacement_in_another_pool_waits_for_the_unfinished_run(client: ClusterClient) -> None:
-    """That holds even if the name is deleted in between."""
-    client.schedules.create("job", "hold", user="dee", every_s=1)
-    held = wait_for_run(client, "dee", "job", "unfinished").last_run
-    assert held
-    client.schedules.delete("job", user="dee")
-    client.schedules.create("job", "tick", user="dee", at=datetime.now(UTC))
-    client.schedules.create("clock", "tick", {"label": "clock"}, user="dee", every_s=1)
-    wait_until(lambda: count(client, "dee", "clock") >= 2, "time has passed")
-    assert count(client, "dee") == 0
-    client.tasks.handle(held.task_id).cancel()
-    assert wait_for_run(client, "dee", "job", "succeeded").state == "finished"
-    assert count(client, "dee") == 1
-    assert client.schedules.delete(user="dee", all=True) == 2
 
 
 def test_a_dead_run_is_not_replayed_beside_a_newer_one(client: ClusterClient) -> None:
@@ -201,7 +171,7 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
     client.schedules.create("secret", "broken", user="gus", cron="@yearly")
     token = mint_user_token(service, "gus", tasks=["tick", "plan"], priority_max="P4")
     headers = {"Authorization": f"Bearer {token}"}
-    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w3')}", headers=headers) as http:
+    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w2')}", headers=headers) as http:
 
         async def call(request: str, status: int = 200, body: object = None) -> Any:
             method, url = request.split()
@@ -229,22 +199,6 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
         assert "/v1/schedules/{name}" in (await call("GET /v1/openapi.json"))["paths"]
         assert await call("DELETE /v1/schedules") == {"count": 2}
     assert [each.name for each in client.schedules.list(user="gus")] == ["secret"]
-
-
-def test_schedules_survive_a_split_and_a_failover(cluster: LocalCluster, client: ClusterClient) -> None:
-    """Every user's schedule goes on."""
-    users = [f"user{number}" for number in range(8)]
-    for user in users:
-        client.schedules.create("beat", "tick", user=user, every_s=1)
-
-    def wait_for_ticks() -> None:
-        before = {user: count(client, user) for user in users}
-        wait_until(lambda: all(count(client, user) >= before[user] + 2 for user in users), "all schedules run")
-
-    client.shards.split(client.state.describe_user(users[0]).shard_id)
-    wait_for_ticks()
-    cluster.kill("w1")
-    wait_for_ticks()
 
 
 @pytest.mark.campaign

@@ -41,6 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Ite
         first, *others = config.workers
         return replace(
             config,
+            placement=replace(config.placement, replicas=1),
             worker=replace(config.worker, app=""),
             workers=(replace(first, stateless=True), *(replace(each, app="") for each in others)),
             tasks=replace(
@@ -50,9 +51,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Ite
             cache=replace(config.cache, redis_url=redis.url),
         )
 
-    with app_cluster(
-        tmp_path_factory.mktemp("users"), "tests.support.apps.erasure:app", workers=3, change=change
-    ) as up:
+    with app_cluster(tmp_path_factory.mktemp("users"), "tests.support.apps.erasure:app", change=change) as up:
         yield up
 
 

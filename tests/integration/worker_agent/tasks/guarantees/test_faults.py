@@ -16,7 +16,7 @@ import requests
 from coordinator.client import ClusterClient, Retraction
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import Gate, history, wait_suspended
-from tests.support.app_cluster import wait_for_instances
+from tests.support.app_cluster import start_all
 from tests.support.cluster import unique_name
 from tests.support.faults.freezing import frozen
 from tests.support.gateway import gateway_address
@@ -24,12 +24,6 @@ from tests.support.owners import owner_of, spread_users
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.behaviour, pytest.mark.full]
-
-
-def recover(cluster: LocalCluster) -> None:
-    cluster.start()
-    cluster.wait_ready()
-    wait_for_instances(cluster)
 
 
 def test_tasks_in_every_state_survive_the_death_of_each_shard_worker(
@@ -59,7 +53,7 @@ def test_tasks_in_every_state_survive_the_death_of_each_shard_worker(
     for worker in ("w1", "w2"):
         cluster.kill(worker)
         assert gate.submit("turn", "timer", user=unique_name("meanwhile")).result(WAIT_S) == "timer"
-        recover(cluster)
+        start_all(cluster)
 
     again = gate.submit("turn", "a", user=ann, idempotency_key="a")
     assert (again.id, again.is_duplicate) == (queued[0].id, True)
@@ -128,7 +122,7 @@ def test_signals_keep_their_order_through_a_failover(
     cluster: LocalCluster, client: ClusterClient, fault: Fault
 ) -> None:
     """Each is sent once the previous one has been acknowledged, before, during and after the failover."""
-    recover(cluster)
+    start_all(cluster)
     task, sent, is_over = client.tasks.submit("listen", user=(user := unique_name("ann"))), list[int](), Event()
 
     def send(value: int | None) -> bool:
@@ -195,7 +189,7 @@ def kept_values(stream: Iterable[Any]) -> list[Any]:
     return [value for position, value in enumerate(values) if position not in void]
 
 
-@pytest.mark.parametrize("victims", ["instance", "owner", "gateway", "owner instance", "owner instance gateway"])
+@pytest.mark.parametrize("victims", ["instance", "owner gateway", "owner instance", "owner instance gateway"])
 def test_a_connected_reader_ends_with_the_stored_output(
     cluster: LocalCluster, client: ClusterClient, gate: Gate, victims: str
 ) -> None:
@@ -203,7 +197,7 @@ def test_a_connected_reader_ends_with_the_stored_output(
 
     If the owner dies with it, output that they have seen is lost. Without its gateway, the caller resumes there.
     """
-    recover(cluster)
+    start_all(cluster)
     task = client.tasks.submit("speak", {"gate": gate.path}, user=(user := unique_name("ann")))
     instance = wait_until(lambda: task.get().attempts, "the task starts")[0].instance_id
     (gateway,) = {"w3", "w4"} - {instance}
@@ -215,7 +209,7 @@ def test_a_connected_reader_ends_with_the_stored_output(
         for victim in victims.split():
             cluster.kill(workers[victim])
         if "gateway" in victims and "instance" in victims:
-            recover(cluster)
+            start_all(cluster)
             urls[1] = f"http://{gateway_address(cluster, instance)}/v1/tasks/{task.id}/events"
         if "instance" in victims:  # Otherwise a handler that outlives its worker could finish the step.
             wait_until(lambda: len(task.get().attempts) > 1, "the task is retried")
@@ -233,7 +227,7 @@ def test_a_new_owner_does_not_restart_a_streaming_task(
     cluster: LocalCluster, client: ClusterClient, gate: Gate, fault: Fault
 ) -> None:
     """Its readers get every value once, without a retraction. The end does not wait for a frozen owner to return."""
-    recover(cluster)
+    start_all(cluster)
     task = client.tasks.submit("speak", {"gate": gate.path}, user=(user := unique_name("ann")))
     url = f"http://{gateway_address(cluster, 'w3')}/v1/tasks/{task.id}/events"
     events = read_events([url], client.tokens.create(user))

@@ -51,12 +51,13 @@ def test_a_result_expires_but_not_state_dead_letters_or_unfinished_tasks(client:
 def test_a_backup_has_lines_signals_delays_and_dead_letters(
     cluster: LocalCluster, client: ClusterClient, gate: Gate, tmp_path: Path
 ) -> None:
-    """A task that was submitted after it is gone."""
+    """A running task continues from its journal. One that was submitted after the backup is gone."""
     dead = gate.submit("fragile", "dead", user="dee")
     assert dead.wait(WAIT_S).state == "failed"
     collector = client.tasks.submit("collect", {"count": 2}, user="cy")
     collector.signal("item", "before")
     gate.start("turn", "a", user="bob")
+    running = gate.start("resume", "x", user="eve")
     queued = [gate.submit("turn", label, user="bob", idempotency_key=label) for label in "bc"]
     delayed = gate.submit("turn", "delayed", user="bob", delay_s=3600)
     due_unix_ms = delayed.get().due_unix_ms
@@ -80,10 +81,13 @@ def test_a_backup_has_lines_signals_delays_and_dead_letters(
     assert client.queues.replay([dead.id]) == 1
     handle(collector.id).signal("item", "after")
     handle(collector.id).signal("go")
-    wait_until(lambda: all(is_gone(handle(each.id)) for each in (*queued, dead, collector)), "the tasks finish")
+    wait_until(
+        lambda: all(is_gone(handle(each.id)) for each in (*queued, dead, collector, running)), "the tasks finish"
+    )
     assert [history(client, user) for user in ("bob", "cy", "dee")] == [
         ["a", "b", "c"],
         [["before", "after"]],
         ["dead"],
     ]
     assert gate.started().count("dead") == 1
+    assert [each for each in gate.started() if each[0] == "x"] == ["x-first", "x", "x", "x-second"]

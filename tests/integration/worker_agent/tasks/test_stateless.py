@@ -1,4 +1,4 @@
-"""Secrets on a cluster. The gateway and the handlers are on a stateless instance."""
+"""Secrets, and messages during a turn. The gateway and the handlers are on a stateless instance."""
 
 from __future__ import annotations
 
@@ -13,20 +13,24 @@ from typing import Any
 
 import pytest
 import requests
+from click.testing import CliRunner
 
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
-from coordinator.client import ClusterClient, InvalidRequest, TaskFailed, mint_user_token
+from coordinator.cli.main import cli
+from coordinator.client import ClusterClient, InvalidRequest, Retraction, TaskFailed, mint_user_token
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.keys import SECRET_PREFIX
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster, unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
+from tests.support.handles import first_output
 from tests.support.terminal import at_keyboard
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.behaviour
 APP = "tests.support.apps.user_secrets:app"
@@ -41,7 +45,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         placement = replace(config.placement, replicas=1)
         return replace(config, placement=placement, worker=replace(config.worker, app=""), workers=workers)
 
-    with app_cluster(tmp_path_factory.mktemp("secrets"), APP, change=change) as running:
+    with app_cluster(tmp_path_factory.mktemp("stateless"), "tests.support.apps.messages:app", change=change) as running:
         yield running
 
 
@@ -53,6 +57,9 @@ def client(cluster: LocalCluster) -> ClusterClient:
 @pytest.fixture
 def user() -> str:
     return unique_name("user")
+
+
+# Secrets
 
 
 def has_value(client: ClusterClient, user: str, value: str | None, name: str = "mail") -> bool:
@@ -68,6 +75,7 @@ def clusterctl(cluster: LocalCluster, *arguments: str | Path, typed: str = "", s
     return done.stdout
 
 
+@pytest.mark.full
 def test_the_cli_sets_lists_and_deletes(cluster: LocalCluster, client: ClusterClient, user: str) -> None:
     """A value comes from a pipe or a hidden prompt. One among the arguments is refused, and not repeated."""
     clusterctl(cluster, "secrets", "set", user, "mail", typed=f"{VALUE}\n")
@@ -122,6 +130,7 @@ def test_a_token_reaches_only_its_own_user(cluster: LocalCluster, client: Cluste
     assert send(own, "GET").json() == {"secrets": []}
 
 
+@pytest.mark.full
 def test_a_full_user_can_still_replace_a_secret(client: ClusterClient, user: str) -> None:
     """The limits are 100 secrets and 16 KiB."""
     for number in range(100):
@@ -147,6 +156,7 @@ def test_no_file_holds_a_value(cluster: LocalCluster, client: ClusterClient, use
     assert [path.parent.name for path in files if path.name == "cluster-keys.bin"] == ["w1"]
 
 
+@pytest.mark.full
 def test_a_row_does_not_decrypt_for_another_user_or_name(client: ClusterClient, user: str) -> None:
     """An operator who reads the hidden row gets ciphertext, and gains nothing by copying it."""
     client.secrets.set("mail", VALUE, user=user)
@@ -159,6 +169,7 @@ def test_a_row_does_not_decrypt_for_another_user_or_name(client: ClusterClient, 
             has_value(client, owner, VALUE, name)
 
 
+@pytest.mark.full
 def test_export_import_and_erasure(cluster: LocalCluster, client: ClusterClient, user: str, tmp_path: Path) -> None:
     """An export has no secret, an import keeps them even if it replaces the user, and an erasure deletes them."""
     file, copy, bare = tmp_path / "export", f"{user}-copy", f"{user}-bare"
@@ -182,29 +193,106 @@ def test_export_import_and_erasure(cluster: LocalCluster, client: ClusterClient,
 @pytest.mark.full
 def test_a_secret_outlives_its_machines_and_its_cluster(tmp_path: Path) -> None:
     """It is read after a master's failover, by a worker that joined later, and in a cluster restored from a backup."""
-    with app_cluster(tmp_path / "old", APP, masters=3) as old:
+    with app_cluster(tmp_path / "old", APP, masters=3, workers=1) as old:
         client = old.client()
         client.secrets.set("mail", VALUE, user="ann")
         old.kill(leader := old.wait_leader())
         old.wait_leader(other_than=leader)
-        for worker_id in ("w3", "w4"):
-            old.add_worker(worker_id)
+        old.add_worker("w2")
         wait_for_instances(old)
-        for worker_id in ("w1", "w2"):
-            clusterctl(old, "nodes", "drain", worker_id, "--wait")
+        clusterctl(old, "nodes", "drain", "w1", "--wait")
         (shard,) = (each for each in client.shards.list().shards if each.lo <= key_hash("ann") < each.hi)
-        assert shard.primary in ("w3", "w4")
+        assert shard.primary == "w2"
         assert has_value(client, "ann", VALUE)
         clusterctl(old, "backup", "create", tmp_path / "backup")
 
     def change(config: ClusterConfig) -> ClusterConfig:
         workers = tuple(replace(each, app=APP) for each in config.workers)
-        return replace(config, placement=replace(config.placement, shards=4, replicas=2), workers=workers)
+        return replace(config, placement=replace(config.placement, shards=4, replicas=1), workers=workers)
 
-    with Cluster(tmp_path / "new", masters=1, workers=2, change=change) as new:
+    with Cluster(tmp_path / "new", masters=1, workers=1, change=change) as new:
         clusterctl(new, "restore", tmp_path / "backup", "--all", "--user-state")
         new.start()
         new.wait_leader()
         clusterctl(new, "restore", tmp_path / "backup", "--load")
         wait_for_instances(new)
         assert has_value(new.client(), "ann", VALUE)
+
+
+# Messages
+
+
+class User:
+    def __init__(self, client: ClusterClient, directory: Path) -> None:
+        self.client, self.name, self.gate = client, unique_name("ann"), directory / "gate"
+
+    def chat(self, text: str, on_busy: str = "", **arguments: Any) -> TaskHandle:
+        return self.client.tasks.submit("chat", {"text": text, **arguments}, user=self.name, on_busy=on_busy)
+
+    def queue(self, first: str, *others: str) -> list[TaskHandle]:
+        """Queue messages behind another task, so that all are there when the first one starts. It holds at the gate."""
+        start = self.gate.with_name("start")
+        self.client.tasks.submit("pause", {"gate": str(start)}, user=self.name)
+        handles = [self.chat(first, gate=str(self.gate)), *map(self.chat, others)]
+        start.touch()
+        return handles
+
+    def history(self) -> Any:
+        return next(json.loads(each.value) for each in self.client.state.scan(self.name))
+
+
+@pytest.fixture
+def ann(cluster: LocalCluster, tmp_path: Path) -> User:
+    return User(cluster.client(), tmp_path)
+
+
+def test_a_user_interrupts_a_turn_over_http(cluster: LocalCluster, ann: User) -> None:
+    """The turn starts again with both messages, and retracts its first answer."""
+    turn = ann.chat("a", gate=str(ann.gate))
+    stream = turn.stream(WAIT_S)
+    assert next(stream) == "a"
+    url = f"http://{gateway_address(cluster, 'w2')}/v1/tasks"
+    token = mint_user_token(ann.client.tokens.create(unique_name("site")), ann.name)
+    options: Any = {"headers": {"Authorization": f"Bearer {token}", "Connection": "close"}, "timeout": WAIT_S}
+    message_id = requests.post(f"{url}/chat?on_busy=interrupt", json={"text": "b"}, **options).json()["id"]
+    assert [next(stream), next(stream)] == [Retraction(["a"], [0]), "ab"]
+    ann.gate.touch()
+    message = requests.get(f"{url}/{message_id}?wait_s=45", **options).json()
+    assert (message["result"], message["taken_by"], list(stream)) == ("ab", turn.id, [])
+    assert requests.post(f"{url}/leaf?on_busy=interrupt", json={"gate": ""}, **options).status_code == 400
+
+
+@pytest.mark.full
+def test_a_turn_that_takes_nothing_steps_aside(cluster: LocalCluster, ann: User) -> None:
+    """It continues after the message that interrupted it."""
+    turn = ann.chat("a", gate=str(ann.gate), takes=False)
+    first_output(turn)
+    command = ["tasks", "submit", "chat", "--user", ann.name, "--args", '{"text":"b"}', "--on-busy", "interrupt"]
+    assert CliRunner().invoke(cli, ["--config", str(cluster.config_path), *command, "--wait"]).stdout == "b\n"
+    ann.gate.touch()
+    assert (turn.result(WAIT_S), ann.history()) == ("a", ["b", "a"])
+
+
+@pytest.mark.full
+def test_a_turn_that_is_suspended_for_a_child_is_interrupted(ann: User) -> None:
+    """It still holds its user's line. It steps aside, because starting again could submit a second child."""
+    turn = ann.client.tasks.submit("delegate", {"gate": str(ann.gate)}, user=ann.name)
+    wait_until(lambda: (task := turn.get()).wait.children and task.state == "waiting", "it is suspended")
+    assert ann.client.tasks.submit("delegate", {"gate": ""}, user=ann.name).result(WAIT_S) == 1
+    ann.gate.touch()
+    assert turn.result(WAIT_S) == 1
+
+
+@pytest.mark.full
+def test_taken_messages_get_the_turns_outcome_after_a_restart(cluster: LocalCluster, ann: User) -> None:
+    """Their callers see its output as it happens, and `tasks show` names it."""
+    taker, *taken = ann.queue("a", "b", "c")
+    assert first_output(taken[0]) == "abc"
+    shown = CliRunner().invoke(cli, ["--config", str(cluster.config_path), "tasks", "show", taken[1].id]).output
+    assert ["taken", "by", taker.id] in [line.split() for line in shown.splitlines()]
+    later = ann.chat("d")
+    cluster.kill("w1")
+    cluster.start(["w1"])
+    ann.gate.touch()
+    assert [each.result(WAIT_S) for each in (taker, *taken, later)] == ["abc", "abc", "abc", "d"]
+    assert (list(taken[1].stream(WAIT_S)), ann.history()) == (["abc"], ["abc", "d"])
