@@ -127,7 +127,7 @@ def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: Local
     assert replied != following
     assert [each.outcome for each in task.get().attempts] == ["released", "succeeded"]
     assert tasks.submit("hash_of", {"text": "a"}).result(WAIT_S) == hashed
-    command = [program("clusterctl"), "--config", cluster.config_path, "run", "turns:app", "hash_of"]
+    command = [str(program("clusterctl")), "--config", str(cluster.config_path), "run", "turns:app", "hash_of"]
     assert subprocess.check_output([*command, "--args", '{"text": "a"}'], text=True, timeout=WAIT_S) == f"{hashed}\n"
 
 

@@ -532,7 +532,7 @@ async def test_a_failure_that_was_compensated_is_final_and_says_so() -> None:
 
 async def test_a_conflict_neither_repeats_a_step_nor_restores_deleted_state() -> None:
     """The step would get other arguments, so the task fails."""
-    asked = []
+    asked: list[list[str]] = []
 
     def handler(ctx: BlockingContext) -> None:
         history = ctx.state.get("history", [])
