@@ -2,8 +2,8 @@
 
 import click
 
-from coordinator.client import Retraction, connect
 from coordinator.common.model.escaping import escape
+from worker_agent import Retraction, connect
 
 
 @click.command()

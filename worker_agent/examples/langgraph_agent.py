@@ -53,7 +53,7 @@ async def chat(ctx: Context, message: str) -> None:
 @click.argument("message")
 def main(user: str, message: str) -> None:
     """Send MESSAGE as USER, print the reply as it arrives, and answer the agent's questions."""
-    from coordinator.client import Retraction, connect
+    from worker_agent import Retraction, connect
 
     with connect() as cluster:
         task = cluster.tasks.submit("chat", {"message": message}, user=user)

@@ -84,7 +84,7 @@ app.pipeline("voice", transcribe, answer, speak, priority="P1", description="Ans
 @click.argument("target", type=click.File("wb"))
 def main(user: str, source: BinaryIO, target: BinaryIO) -> None:
     """Answer the question in the WAV file SOURCE, and write the spoken answer to TARGET."""
-    from coordinator.client import connect
+    from worker_agent import connect
 
     with connect() as cluster:
         task = cluster.tasks.submit("voice", {"audio": source.read()}, user=user)
