@@ -37,7 +37,7 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
 from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_state
-from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.common.model import UNSET_MS, Clock, SystemClock, WallMs
 from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.workers import LocalWorker
@@ -547,7 +547,7 @@ class WorkerAgent:
 
     @property
     def _certificate_expires_ms(self) -> WallMs:
-        return self._credentials.expires_ms if self._credentials else NEVER_MS
+        return self._credentials.expires_ms if self._credentials else UNSET_MS
 
     async def _shard_workers(self) -> set[str]:
         """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""

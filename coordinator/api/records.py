@@ -146,7 +146,7 @@ LaunchState: TypeAlias = Literal[
 - `"lost"`: Its worker was lost and no attempt was left.
 - `"missed"`: It could not be started in time.
 - `"skipped"`: It did not run because of a policy, a pause or a schedule change.
-- `"waiting"`: It is committed and waiting for an earlier run, a retry backoff, its turn, or a free worker
+- `"waiting"`: It is committed and waiting for an earlier run, a retry backoff, a catch-up, or a free worker
   slot.
 - `"cancelled"`: It was cancelled before or during the run.
 """
@@ -482,7 +482,7 @@ class CronJobSpec(Record, proto="types.CronJobSpec"):
     """ALL: how many launches one catch-up may make."""
     start_deadline_s: float = 0.0
     """Maximum start delay in seconds, after which `catch_up` applies. It also limits the wait for a free worker
-    slot. Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or for a turn in a catch-up does not
+    slot. Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or in a catch-up queue does not
     count."""
     retry: RetryPolicy = ""
     """When a launch may be tried again."""
@@ -1951,7 +1951,7 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     """One run of a task."""
 
     number: int = 0
-    """Starts at 1, and continues after a replay."""
+    """Starts at 1, and continues after a redrive."""
     instance_id: str = ""
     """The worker."""
     incarnation: str = ""
@@ -2098,7 +2098,7 @@ class Task(Record, proto="task.Task"):
     outputs: int = 0
     """Stored entries in its output log."""
     run_unix_ms: int = 0
-    """When it was submitted or last replayed."""
+    """When it was submitted or last redriven."""
     caller_id: str = ""
     """See TaskSubmission."""
     trace_context: Mapping[str, str] = field(default_factory=dict)

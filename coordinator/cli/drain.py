@@ -29,7 +29,7 @@ _ON_A_WORKER = ("committed", "running")
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class ActiveRun:
     """A launch that is committed to a worker or running on it."""
 
     job_id: str
@@ -46,7 +46,7 @@ def runs_of(view: records.NodeView) -> int:
     return view.metrics.running_launches if view.connected else 0
 
 
-def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
+def runs_on(client: ClusterClient, node_id: str) -> list[ActiveRun]:
     """Fetch a worker's runs from the masters, oldest first."""
     found = []
     for view in client.cron.list().jobs:
@@ -56,7 +56,9 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
         for launch in client.cron.history(job_id=spec.id, latest=LAUNCHES_MAX).launches:
             if launch.worker == node_id and launch.state in _ON_A_WORKER:
                 since_unix_ms = launch.started_unix_ms or launch.due_unix_ms or launch.scheduled_at_unix_ms
-                found.append(Run(spec.id, since_unix_ms, should_retry_loss(spec, launch_from_proto(to_proto(launch)))))
+                found.append(
+                    ActiveRun(spec.id, since_unix_ms, should_retry_loss(spec, launch_from_proto(to_proto(launch))))
+                )
     return sorted(found, key=lambda run: run.since_unix_ms)
 
 
@@ -71,7 +73,7 @@ class DrainMonitor:
         self._force = force
         self._now = now
         self._jobless_since_s: float | None = None
-        self._runs: list[Run] = []
+        self._runs: list[ActiveRun] = []
         self._count = 0
         """The worker's run count at the last refresh. Includes runs of deleted jobs."""
         self._refreshed_at_s = float("-inf")

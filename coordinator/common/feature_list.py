@@ -134,7 +134,7 @@ FEATURES: tuple[Feature, ...] = (
             CliCommand(
                 "queues",
                 "coordinator.features.tasks.cli.queues:queues",
-                "Inspect task queues, and replay or drop dead letters.",
+                "Inspect task queues, and run dead letters again or drop them.",
             ),
             CliCommand(
                 "pools", "coordinator.features.tasks.cli.pools:pools", "Inspect task pools and their instances."

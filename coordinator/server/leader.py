@@ -297,7 +297,7 @@ class LeaderDriver:
         if self._events:
             self._schedule_drain()
 
-    def _run_step(self, step: interface.Step) -> None:
+    def _run_step(self, step: interface.Reaction) -> None:
         """Execute a step's actions and reset the timer. `next_wake` covers all controllers."""
         for action in step.actions:
             self._execute(action)

@@ -21,7 +21,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, time_of
 from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Journal, RaftEntry
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
 from tests.support.raft.machine import MACHINE, applied, command
 from tests.support.raft.network import InlineExecutor
@@ -38,7 +38,7 @@ class Found:
     """The state that a master recovers at startup."""
 
     state: State
-    last: Entry
+    last: RaftEntry
     term: int
     voted_for: str | None
 
@@ -48,13 +48,13 @@ class Found:
         return applied(self.state)
 
 
-def entry(index: int) -> Entry:
+def entry(index: int) -> RaftEntry:
     """Build a unique entry. Some entries span several sectors."""
     cause = f"c{index}-" + "x" * (index * 37 % 900 if index % 5 == 0 else index % 60)
     return stamp(command(cause).SerializeToString(), WallMs(1_000 + index)), index, 1 + index // 50
 
 
-def apply_all(state: State, entries: list[Entry]) -> State:
+def apply_all(state: State, entries: list[RaftEntry]) -> State:
     """Apply the entries as a master would."""
     for content, index, _ in entries:
         assert is_command(content)

@@ -1,7 +1,7 @@
 """An asyncio event loop in virtual time. Each simulated process gets one, and runs its real coroutines on it.
 
-As in asyncio, the loop runs in turns. A turn runs the callbacks that were ready when it began, in order. Callbacks that
-become ready meanwhile wait for the next turn. The host schedules the turns, and may be paused or blocked on its disk.
+As in asyncio, the loop runs in ticks. A tick runs the callbacks that were ready when it began, in order. Callbacks that
+become ready meanwhile wait for the next tick. The host schedules the ticks, and may be paused or blocked on its disk.
 It may also end the process between two callbacks, so a crash can happen at any `await`.
 
 The loop implements only the parts of asyncio's interface that the code under test uses.
@@ -32,8 +32,8 @@ class Host(Protocol):
         """Return the process's monotonic time."""
         ...
 
-    def turn_later(self) -> None:
-        """Schedule one call of `run_turn` for when the process can next run."""
+    def tick_later(self) -> None:
+        """Schedule one call of `run_tick` for when the process can next run."""
         ...
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
@@ -45,7 +45,7 @@ class Host(Protocol):
         ...
 
     def called(self) -> bool:
-        """Check the effects of a callback. Return False to defer the rest of the turn, or raise to end the process."""
+        """Check the effects of a callback. Return False to defer the rest of the tick, or raise to end the process."""
         ...
 
     def failed(self, context: dict[str, Any]) -> None:
@@ -84,7 +84,7 @@ class NumberedTask(asyncio.Task[Any]):
 
 
 class SimLoop:
-    """Invariant: while the loop is alive and a callback is ready, a turn has been requested from the host.
+    """Invariant: while the loop is alive and a callback is ready, a tick has been requested from the host.
 
     This is not a subclass of asyncio's loop, which would add 34 unused methods.
     """
@@ -97,13 +97,13 @@ class SimLoop:
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._task_numbers = itertools.count()
         self._ready: deque[Handle] = deque()
-        self._is_turn_due = False
+        self._is_tick_due = False
 
-    # Turns
+    # Ticks
 
-    def run_turn(self) -> None:
+    def run_tick(self) -> None:
         """Run the callbacks that are ready now."""
-        self._is_turn_due = False
+        self._is_tick_due = False
         ready = self._ready
         asyncio._set_running_loop(self._loop)
         try:
@@ -115,12 +115,12 @@ class SimLoop:
                         break
         finally:
             asyncio._set_running_loop(None)
-        self._want_turn()
+        self._want_tick()
 
-    def _want_turn(self) -> None:
-        if self._ready and not self._is_turn_due and not self.is_dead:
-            self._is_turn_due = True
-            self._host.turn_later()
+    def _want_tick(self) -> None:
+        if self._ready and not self._is_tick_due and not self.is_dead:
+            self._is_tick_due = True
+            self._host.tick_later()
 
     def die(self) -> None:
         """Kill the loop. No more callbacks run, including those scheduled later."""
@@ -141,7 +141,7 @@ class SimLoop:
         handle = Handle(callback, args, context)
         if not self.is_dead:
             self._ready.append(handle)
-            self._want_turn()
+            self._want_tick()
         return handle
 
     call_soon_threadsafe = call_soon
@@ -166,7 +166,7 @@ class SimLoop:
             self._wait(handle)
             return
         self._ready.append(handle)
-        self._want_turn()
+        self._want_tick()
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self._loop)
@@ -223,7 +223,7 @@ class SimLoop:
         return await self._attach(protocol_factory, endpoint)
 
     async def _attach(self, protocol_factory: Callable[[], asyncio.Protocol], endpoint: Endpoint) -> tuple[Any, Any]:
-        """Attach a protocol to an open connection. As in asyncio, one turn connects it and wakes the caller."""
+        """Attach a protocol to an open connection. As in asyncio, one tick connects it and wakes the caller."""
         protocol = protocol_factory()
         made = self.create_future()
         self.call_soon(endpoint.attach, protocol)

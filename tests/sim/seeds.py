@@ -25,12 +25,12 @@ FAILURES_SHOWN = 20
 
 
 class SeedFailed(AssertionError):
-    """A seed failed. The message has the details needed to replay it."""
+    """A seed failed. The message has the details needed to reproduce it."""
 
 
-def replay(seed: int, path: str) -> str:
-    """Return the command that replays a seed of the tests in `path`."""
-    return f"replay: SIM_SEED={seed} tools/test {path} -k test_seed"
+def reproduce(seed: int, path: str) -> str:
+    """Return the command that reproduces a seed of the tests in `path`."""
+    return f"reproduce: SIM_SEED={seed} tools/test {path} -k test_seed"
 
 
 def tiered(count: int, *, default: int = 4, full: int = 20) -> Sequence[object]:

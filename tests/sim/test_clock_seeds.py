@@ -2,7 +2,7 @@
 
 This is the world of raft/world.py, with clocks that stay wrong after all other faults are healed.
 
-    SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed    replay one seed
+    SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed    reproduce one seed
 """
 
 from __future__ import annotations

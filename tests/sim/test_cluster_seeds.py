@@ -2,7 +2,7 @@
 
 cluster/world.py has 3 masters, 5 workers and 16 shards that are constantly moved, split and merged.
 
-    SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed    replay one seed under each plan
+    SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed    reproduce one seed under each plan
     SIM_SEEDS=1000 tools/test -m campaign -k cluster                         run many, starting at SIM_FIRST
 
 `WITHOUT` tests the checks: with one protection disabled, a seed must fail in the expected way, and pass with it.

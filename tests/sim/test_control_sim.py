@@ -1,6 +1,6 @@
 """Run the real controllers and state machine in virtual time, with faults drawn from a seed.
 
-Replay one seed: `pytest "tests/sim/test_control_sim.py::test_cluster_recovers_from_random_faults[17]"`.
+Reproduce one seed: `pytest "tests/sim/test_control_sim.py::test_cluster_recovers_from_random_faults[17]"`.
 """
 
 from __future__ import annotations

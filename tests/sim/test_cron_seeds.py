@@ -3,7 +3,7 @@
 cron/world.py has the world, cron/oracle.py the invariants, and cron/faults.py the faults. Together the suite's 200
 seeds cover every hour of one year once, including the daylight saving time changes of three zones.
 
-    SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed    replay one seed
+    SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed    reproduce one seed
     SIM_SEEDS=2000 tools/test -m campaign -k cron                         run many, starting at SIM_FIRST
 
 `WITHOUT` tests the oracle: with one protection disabled, a seed must fail in the expected way, and pass with it.

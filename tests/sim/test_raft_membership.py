@@ -1,6 +1,6 @@
 """Add and remove masters during random faults, under the invariants of raft/checks.py.
 
-SIM_SEED=4711 tools/test tests/sim/test_raft_membership.py -k test_seed    replay one seed
+SIM_SEED=4711 tools/test tests/sim/test_raft_membership.py -k test_seed    reproduce one seed
 SIM_SEEDS=5000 tools/test -m campaign -k membership                        run many, starting at SIM_FIRST
 """
 

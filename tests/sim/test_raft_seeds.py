@@ -2,7 +2,7 @@
 
 raft/world.py has the world, and raft/checks.py the invariants.
 
-    SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed    replay one seed
+    SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed    reproduce one seed
     SIM_SEEDS=5000 tools/test -m campaign -k raft                         run many, starting at SIM_FIRST
 """
 

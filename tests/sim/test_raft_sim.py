@@ -1,7 +1,7 @@
 """Random faults on real PySyncObj, journals and snapshots in virtual time lose nothing that was acknowledged.
 
 The faults are simple: kills that keep all written data, partitions, and pauses between turns. The test id contains the
-seed, so rerunning a failed test replays it.
+seed, so rerunning a failed test reproduces it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 replica/world.py has the world and its invariants.
 
-    SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed    replay one seed
+    SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed    reproduce one seed
     SIM_SEEDS=5000 tools/test -m campaign -k replica                         run many, starting at SIM_FIRST
 
 `WITHOUT` shows that each protection is needed: without it one of a few seeds fails, and with it that seed passes. Each

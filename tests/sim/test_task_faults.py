@@ -2,7 +2,7 @@
 
 tasks/oracle.py has the invariants.
 
-    SIM_SEED=4711 tools/test tests/sim/test_task_faults.py -k test_seed    replay one seed
+    SIM_SEED=4711 tools/test tests/sim/test_task_faults.py -k test_seed    reproduce one seed
     tools/test --tests -m campaign tests/sim/test_task_faults.py           all seeds, and SIM_SEEDS more
 """
 
@@ -17,7 +17,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P2 as P2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as P6
 from coordinator.common.model.keys import key_hash
-from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, replay, run_campaign
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, reproduce, run_campaign
 from tests.sim.tasks.scripts import POOL, Script
 from tests.sim.tasks.world import World
 from worker_agent.tasks.owner.node import STALLED_S
@@ -34,7 +34,7 @@ def run_seed(seed: int) -> World:
             world.play()
     except Exception as error:
         lines = [f"seed {seed} at {world.now_s:.4f} s: {error!r}", *world.log[-LOG_LINES_SHOWN:]]
-        raise SeedFailed("\n".join([*lines, replay(seed, "tests/sim/test_task_faults.py")])) from error
+        raise SeedFailed("\n".join([*lines, reproduce(seed, "tests/sim/test_task_faults.py")])) from error
     return world
 
 

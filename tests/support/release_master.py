@@ -13,7 +13,7 @@ from coordinator.common import feature_list as features
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
-from coordinator.core.control.interface import Event, ProposalEnded, Propose, Step
+from coordinator.core.control.interface import Event, ProposalEnded, Propose, Reaction
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.serving import Master, ServerPart
 from coordinator.features.cron.machine import jobs, part
@@ -31,15 +31,15 @@ class Pauser:
         self._due = leader.now
         self.errors: list[str] = []
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         if isinstance(event, ProposalEnded) and event.error:
             self.errors[:] = [str(event.error)]
-        return Step((), self._due)
+        return Reaction((), self._due)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         self._due = Monotonic(now + 0.1)
         command = command_pb2.Command(set_job_paused=command_pb2.SetJobPaused(job_id=JOB, paused=True))
-        return Step((Propose(self._tokens.next(), command),), self._due)
+        return Reaction((Propose(self._tokens.next(), command),), self._due)
 
 
 def controllers(leader: LeaderContext) -> list[Subscription]:

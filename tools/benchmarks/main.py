@@ -38,7 +38,7 @@ def main(arguments: list[str]) -> int:
     length.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
     parser.add_argument("--record", action="store_true", help="put the results into the README's chart")
-    parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace to replay (tasks, quota, scaling)")
+    parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="measure only these systems (turn, waits)")
     options = parser.parse_args(arguments)
     if options.name is None:

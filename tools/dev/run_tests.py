@@ -34,7 +34,7 @@ NO_TESTS_STATUS = 5
 """pytest's exit status when it runs no test."""
 
 
-class Step(NamedTuple):
+class NamedCommand(NamedTuple):
     """A command with a name."""
 
     name: str
@@ -46,12 +46,12 @@ class Step(NamedTuple):
 COMPUTING_NICE = 19
 """Work that only computes uses the CPU time that the integration tests leave, so that it does not disturb them."""
 QUICK_CHECKS = (
-    Step("ruff", ("ruff", "check", ".")),
-    Step("ruff format", ("ruff", "format", "--check", ".")),
-    Step("import layers", ("lint-imports", "--no-cache", "--no-logo")),
-    Step("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
+    NamedCommand("ruff", ("ruff", "check", ".")),
+    NamedCommand("ruff format", ("ruff", "format", "--check", ".")),
+    NamedCommand("import layers", ("lint-imports", "--no-cache", "--no-logo")),
+    NamedCommand("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
 )
-TYPE_CHECK = Step("mypy --strict", ("mypy",), COMPUTING_NICE)
+TYPE_CHECK = NamedCommand("mypy --strict", ("mypy",), COMPUTING_NICE)
 
 
 def main(arguments: list[str]) -> int:
@@ -78,13 +78,13 @@ def main(arguments: list[str]) -> int:
     elif options.checks:
         failed = run_steps(quick + slow)
     elif rest or options.markers:
-        failed = run_steps([*quick, *slow, Step("tests", [*pytest, "-m", tier, *rest])])
+        failed = run_steps([*quick, *slow, NamedCommand("tests", [*pytest, "-m", tier, *rest])])
     else:
         integration, *others = suite_steps(pytest, tier)
         failed = run_steps([*quick, integration], beside=slow + others)
         if options.all:
             alone = [*pytest, "-m", f"{tier} and cpu_bound", "tests/integration"]
-            failed += run_steps([Step("CPU-bound integration tests", alone)])
+            failed += run_steps([NamedCommand("CPU-bound integration tests", alone)])
     heading(f"{'FAILED: ' + ', '.join(failed) if failed else 'passed'} ({time.monotonic() - started_s:.0f} s)")
     return 1 if failed else 0
 
@@ -99,28 +99,28 @@ def selection(markers: str, is_full: bool) -> str:
     return " and ".join([*([f"({markers})"] if markers else []), *(f"not {name}" for name in excluded)])
 
 
-def suite_steps(pytest: Sequence[str], tier: str) -> list[Step]:
+def suite_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
     """Return the groups of tests that run at the same time, the longest first."""
     half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
     computing = [*pytest, "-m", tier, half, "--dist=worksteal"]
     waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
     most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
     return [
-        Step("integration tests", [*waiting, *most]),
-        Step("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
-        Step("unit tests", [*computing, "tests/unit"], COMPUTING_NICE),
-        Step("property and simulation tests", [*computing, "tests/property", "tests/sim"], COMPUTING_NICE),
+        NamedCommand("integration tests", [*waiting, *most]),
+        NamedCommand("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
+        NamedCommand("unit tests", [*computing, "tests/unit"], COMPUTING_NICE),
+        NamedCommand("property and simulation tests", [*computing, "tests/property", "tests/sim"], COMPUTING_NICE),
     ]
 
 
-def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> Step:
+def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> NamedCommand:
     """Return the step that runs the tests marked `windows`, under Wine unless this is Windows."""
     os.environ.setdefault("TEST_SLOWDOWN", "2")  # Starting a process takes seconds under Wine.
     python = [sys.executable] if os.name == "nt" else [sys.executable, "-m", "tools.dev.wine"]
     # Name the files, because many others cannot be imported on Windows.
     files = [path for path in sorted(ROOT.glob("tests/**/test_*.py")) if b"pytest.mark.windows" in path.read_bytes()]
     paths = " ".join(path.relative_to(ROOT).as_posix() for path in files)
-    return Step("Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments])
+    return NamedCommand("Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments])
 
 
 def heading(text: str) -> None:
@@ -136,11 +136,11 @@ class Outcome(NamedTuple):
     output: str = ""
 
 
-def run_steps(steps: Iterable[Step], beside: Sequence[Step] = ()) -> list[str]:
+def run_steps(steps: Iterable[NamedCommand], beside: Sequence[NamedCommand] = ()) -> list[str]:
     """Run `steps` in order, and all of `beside` meanwhile, whose output follows. Return the names of the failures."""
     failed = []
 
-    def report(step: Step, outcome: Outcome) -> None:
+    def report(step: NamedCommand, outcome: Outcome) -> None:
         print(outcome.output, end="")
         if outcome.status:
             failed.append(step.name)
@@ -160,7 +160,7 @@ def run_steps(steps: Iterable[Step], beside: Sequence[Step] = ()) -> list[str]:
     return failed
 
 
-def run_captured(step: Step) -> Outcome:
+def run_captured(step: NamedCommand) -> Outcome:
     """Run a step at its priority. The output goes to a file, because a leaked process would keep a pipe open."""
     started_s = time.monotonic()
     command = step.command if os.name == "nt" else ["nice", "-n", str(step.nice), *step.command]

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from worker_agent.channels.base import Channel
 
 T = TypeVar("T")
-Entry = tuple[str, int]
+ChannelLink = tuple[str, int]
 """A value of the directory: a user, and when they asked for the link, in Unix milliseconds."""
 
 POOL = "channels"
@@ -118,7 +118,9 @@ class ChannelTasks:
             await ctx.state.delete(self._details_key)
             await self._drop_address(ctx, link)
 
-    async def directory(self, ctx: Context, key: str, put: Entry | None = None, only: Entry | None = None) -> Any:
+    async def directory(
+        self, ctx: Context, key: str, put: ChannelLink | None = None, only: ChannelLink | None = None
+    ) -> Any:
         """Replace or delete an entry of the directory, unless it differs from `only`. Return the old one."""
         old = await ctx.state.get(key)
         if put:
@@ -166,7 +168,7 @@ class ChannelTasks:
                 with suppress(UserErased):
                     await self._submit_for(ctx, old, "unlink", since_ms=old[1])
 
-    async def _submit_for(self, ctx: Context, entry: Entry, action: str, **arguments: Any) -> None:
+    async def _submit_for(self, ctx: Context, entry: ChannelLink, action: str, **arguments: Any) -> None:
         """Submit a task of the channel for an entry's user. Raises UserErased if the entry predates an erasure."""
         await _submit(ctx, channel_task(self._name, action), arguments, *entry, deadline_s=CHANNEL_DEADLINE_S)
 

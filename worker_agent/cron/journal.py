@@ -80,7 +80,7 @@ Change = Begin | Finish | Ack
 
 
 @dataclass(slots=True)
-class Entry:
+class CronJournalEntry:
     """The state of one token. After a restart, one with neither report nor ack was interrupted."""
 
     token: str
@@ -100,7 +100,7 @@ class LaunchJournal:
         """Held during disk I/O."""
         self._index_lock = threading.Lock()
         """Never held during I/O, because the event loop takes it."""
-        self._entries: OrderedDict[str, Entry] = OrderedDict()
+        self._entries: OrderedDict[str, CronJournalEntry] = OrderedDict()
         self._unacked: dict[str, session_pb2.LaunchReport] = {}
         if self._path.exists():
             self._read()
@@ -115,7 +115,7 @@ class LaunchJournal:
         except OSError as error:  # The loaded entries stay valid, and each write retries the rewrite.
             _log.error("%s cannot be written, so launches are declined until it can: %s", self._path, error)
 
-    def get(self, token: str) -> Entry | None:
+    def get(self, token: str) -> CronJournalEntry | None:
         """Return the token's entry, or None if it is unknown."""
         with self._index_lock:
             return self._entries.get(token)
@@ -127,7 +127,7 @@ class LaunchJournal:
             found = [(token, entry.run) for token, entry in self._entries.items() if token.startswith(prefix)]
         return [(int(token[len(prefix) :]), run) for token, run in found]
 
-    def unfinished(self) -> list[Entry]:
+    def unfinished(self) -> list[CronJournalEntry]:
         """Return the entries with neither a result nor an ack, oldest first."""
         with self._index_lock:
             return [entry for entry in self._entries.values() if entry.report is None and not entry.acked]
@@ -206,7 +206,7 @@ class LaunchJournal:
     def _apply(self, change: Change) -> None:
         match change:
             case Begin(token, run):
-                self._entries[token] = Entry(token, run)
+                self._entries[token] = CronJournalEntry(token, run)
             case Finish(token, report):
                 entry = self._entries[token]
                 entry.report = report
@@ -339,7 +339,7 @@ def _without_output(report: session_pb2.LaunchReport) -> session_pb2.LaunchRepor
     return copied
 
 
-def _changes(entry: Entry) -> list[Change]:
+def _changes(entry: CronJournalEntry) -> list[Change]:
     changes: list[Change] = [Begin(entry.token, entry.run)]
     if entry.report is not None:
         changes.append(Finish(entry.token, entry.report))

@@ -68,7 +68,7 @@ REPORTED_OUTPUT_BYTES = 1_024
 
 
 @dataclass(slots=True)
-class Run:
+class CronRun:
     """An accepted dispatch. It holds a slot, and gets a process when it is due."""
 
     dispatch: session_pb2.LaunchDispatch
@@ -188,7 +188,7 @@ class Launcher:
             all_bytes_max=settings.total_output_bytes_max,
             tail_bytes_max=REPORTED_OUTPUT_BYTES,
         )
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, CronRun] = {}
         """Accepted dispatches, by token."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """Invariant: has the same keys as `_runs`."""
@@ -276,7 +276,7 @@ class Launcher:
             return
         start_at = Monotonic(self._clock.monotonic() + dispatch.start_in_ms / 1_000)
         program = None if dispatch.spec.task else self._programs.check(dispatch.spec)
-        run = Run(dispatch, key, self.outputs.begin(key), program, start_at)
+        run = CronRun(dispatch, key, self.outputs.begin(key), program, start_at)
         self._runs[key.token] = run
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
 
@@ -408,7 +408,7 @@ class Launcher:
             run.abandoned, run.discard_result = reason, run.discard_result or discard_result
             run.stop_within(grace_s)
 
-    async def _run_and_release(self, run: Run) -> None:
+    async def _run_and_release(self, run: CronRun) -> None:
         """Run one launch, then always free its slot and remove it from heartbeats."""
         try:
             await self._execute(run)
@@ -424,7 +424,7 @@ class Launcher:
                 self._refused.pop(run.token, None)
             run.output.end()
 
-    async def _execute(self, run: Run) -> None:
+    async def _execute(self, run: CronRun) -> None:
         report = report_of(run.key)
         try:
             await self._require_commits().commit(Begin(run.token, run.run_id))
@@ -453,7 +453,7 @@ class Launcher:
             return
         await self._require_results().finish(report)
 
-    def _may_start(self, run: Run, report: session_pb2.LaunchReport) -> bool:
+    def _may_start(self, run: CronRun, report: session_pb2.LaunchReport) -> bool:
         """Return whether a due run may start. If not, the reason is in `report` or `run.abandoned`."""
         if not self._has_lease():
             run.abandoned, run.discard_result = run.abandoned or "the session lease expired before the start", True
@@ -462,11 +462,11 @@ class Launcher:
             return False
         return True
 
-    def _report_running(self, run: Run, report: session_pb2.LaunchReport) -> None:
+    def _report_running(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         run.running = report_of(run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms)
         self._on_report(run.running)
 
-    async def _run_task(self, run: Run, report: session_pb2.LaunchReport) -> None:
+    async def _run_task(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         """Submit the job's task, wait for its end, a timeout or a stop request, and record the outcome in `report`."""
         assert self._task_client is not None, "pass `tasks` to the Launcher"
         assert self._router is not None, "pass `router` to the Launcher"
@@ -493,7 +493,7 @@ class Launcher:
             await task.close()
         report.exit_status, report.output = int(report.state != types_pb2.LAUNCH_STATE_SUCCEEDED), run.output.tail
 
-    async def _start_process(self, run: Run, report: session_pb2.LaunchReport) -> RunProcess | None:
+    async def _start_process(self, run: CronRun, report: session_pb2.LaunchReport) -> RunProcess | None:
         """Start the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
         arguments = build_arguments(spec, self._confinement)
@@ -519,7 +519,7 @@ class Launcher:
         run.output.on_full = lambda is_full: process.set_reading(not is_full)
         return process
 
-    async def _supervise(self, run: Run, process: RunProcess, report: session_pb2.LaunchReport) -> None:
+    async def _supervise(self, run: CronRun, process: RunProcess, report: session_pb2.LaunchReport) -> None:
         """Wait for exit, timeout or a stop request, and record the outcome in `report`."""
         spec = run.dispatch.spec
         ended, stopped = asyncio.create_task(process.wait()), asyncio.create_task(run.stop.wait())

@@ -47,7 +47,7 @@ class ArgumentDecoder:
     """Decodes the arguments of one process's tasks. Costly ones are decoded one at a time, and users take turns."""
 
     def __init__(self) -> None:
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
         self._refused: TTLCache[str, None] = TTLCache(1_000, PENALTY_S)
         self._held_bytes = Counter[str]()
 
@@ -71,7 +71,7 @@ class ArgumentDecoder:
         if handler.is_cheap(arguments):
             return handler.decode(arguments)
         cpu_s = cpu_s_max(len(arguments))
-        async with self._turns.hold(user):
+        async with self._fair_lock.hold(user):
             if user and user in self._refused:
                 raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
             if is_shared and await _has_many_items(arguments):

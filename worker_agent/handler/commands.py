@@ -65,7 +65,7 @@ class Start(Request[None]):
     """Run the startup hooks."""
 
 
-class Run(Request[tuple[RunResult, bool]]):
+class RunAttempt(Request[tuple[RunResult, bool]]):
     """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""
 
     number: int
@@ -164,7 +164,7 @@ Command: TypeAlias = (
     Load
     | TakeSnapshot
     | Start
-    | Run
+    | RunAttempt
     | Cancel
     | OutOfTime
     | AnnounceMessage

@@ -23,7 +23,7 @@ _RECORD_BYTES_MAX = 8 * LINE_CHARS_MAX
 
 
 class LogRecord(NamedTuple):
-    """A line of the attempt with this `Run.number`. A `text` of None follows its last line."""
+    """A line of the attempt with this `RunAttempt.number`. A `text` of None follows its last line."""
 
     number: int
     unix_ms: int

@@ -58,7 +58,7 @@ from worker_agent.handler.commands import (
     OutOfTime,
     Ping,
     RouteWebhook,
-    Run,
+    RunAttempt,
     RunResult,
     Start,
     TakeSnapshot,
@@ -95,7 +95,7 @@ _invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=No
 
 
 class _RemoteRuntime(NamedTuple):
-    """Forwards a handler's requests to the executor's `Attempt`."""
+    """Forwards a handler's requests to `ExecutorAttempt`."""
 
     channel: Channel
     number: int
@@ -130,7 +130,7 @@ class _Service:
 
     async def _dispatch(self, _: int, command: Command) -> Response:
         match command:
-            case Run(number, invocation):
+            case RunAttempt(number, invocation):
                 return command.respond(await self._run_logged(number, invocation))
             case Load(settings):
                 return command.respond(self._load(settings))

@@ -26,9 +26,9 @@ from worker_agent.errors import Outage, OutcomeUnknown, PermanentError, StepTime
 from worker_agent.integrations.common import snapshot, steps
 from worker_agent.integrations.common.approvals import Approver, ask_caller, decide
 from worker_agent.integrations.common.approvals import approved_by as approved_by
-from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, Turn
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.common.shell import make_shell
-from worker_agent.integrations.common.transcript import FAILED, Transcript
+from worker_agent.integrations.common.transcript import FAILED, ToolCallTracker
 from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.values.payloads import ResultType
@@ -62,17 +62,17 @@ _USAGE = TypeAdapter(agents.Usage)
 
 
 @dataclass
-class _Run:
+class _RunnerCall:
     """One call of the SDK's runner, or the part of it that is inside an agent used as a tool."""
 
     ctx: Context
     token: str
     config: RunConfig
     context: object
-    turn: Turn | None = None
+    turn: TurnLog | None = None
     added: list[Json] = field(default_factory=list)
     """The items that the SDK has given to the session in this turn."""
-    transcript: Transcript | None = None
+    transcript: ToolCallTracker | None = None
     """Set only for the run that produces a thread's reply."""
     stream: bool | None = False
     """The `stream` argument of `run`. It stays None only in a thread."""
@@ -88,7 +88,7 @@ class _Run:
     """For the outermost run: a snapshot of the context at its last model call."""
 
     @asynccontextmanager
-    async def taking_turn(self) -> AsyncIterator[None]:
+    async def running_in_order(self) -> AsyncIterator[None]:
         """Run one tool at a time. After a failure the lock stays held, because no further tool may start."""
         await self.tool_lock.acquire()
         try:
@@ -116,7 +116,7 @@ class _Run:
             await Adapter(self.ctx).emit_reply("", event.delta)
 
 
-_current: ContextVar[_Run | None] = ContextVar("run", default=None)
+_current: ContextVar[_RunnerCall | None] = ContextVar("run", default=None)
 
 
 async def run(
@@ -198,14 +198,14 @@ class StreamedRun:
             raise PermanentError("a replay cannot restore a sandbox; use shell_tool(), or Runner.run in one ctx.step")
         start: Any = self._input
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(start))
-        current, adapter = _Run(ctx, "", config, options.get("context"), has_reader=has_reader), Adapter(ctx)
+        current, adapter = _RunnerCall(ctx, "", config, options.get("context"), has_reader=has_reader), Adapter(ctx)
         is_reply = (
             adapter.is_own_message(start) and agent.output_type in (None, str) and (has_reader or stream is not False)
         )
         if not ctx.thread:
             current.stream = bool(stream)
         elif (is_reply or session or stream) and not _current.get() and not adapter.step_name:
-            current.transcript, current.stream = Transcript(adapter), stream
+            current.transcript, current.stream = ToolCallTracker(adapter), stream
             if is_reply and not (session or options.get("conversation_id") or options.get("previous_response_id")):
                 session = StateSession(ctx, resume=False)
             said, files = await adapter.thread_input()
@@ -301,7 +301,7 @@ class StateSession(agents.SessionABC):
         self.session_id = digest([ctx.user, key])
         self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls))
         self._resume = resume
-        self._run: _Run | None = None
+        self._run: _RunnerCall | None = None
         self._stored: list[Any] = []
         """During a turn: the conversation as it was at the start."""
 
@@ -317,7 +317,7 @@ class StateSession(agents.SessionABC):
         if self._run:
             self._run.added += to_jsonable_python(items)
         elif items:
-            await Turn(self._log).save(to_jsonable_python(items), is_end=True)
+            await TurnLog(self._log).save(to_jsonable_python(items), is_end=True)
 
     async def pop_item(self) -> TResponseInputItem | None:
         """Remove the last item and return it, or None if there is none. During a turn, only its own items count."""
@@ -330,7 +330,7 @@ class StateSession(agents.SessionABC):
         """Delete the conversation, including a turn that is running."""
         await self._log.clear()
 
-    async def _begin(self, current: _Run, agent: Agent[Any], items: list[Json]) -> Agent[Any]:
+    async def _begin(self, current: _RunnerCall, agent: Agent[Any], items: list[Json]) -> Agent[Any]:
         """Start a turn with its input. Restore the context, and return the agent that answers."""
         if self._run:
             raise PermanentError("two runs use one StateSession at the same time; give each its own")
@@ -352,7 +352,7 @@ class StateSession(agents.SessionABC):
             last = current.agent or first
             return changes | ({} if last is first is agent else {agent_key: last.name})
 
-        current.turn = Turn(self._log, digest(items), changed_state if self._resume else dict)
+        current.turn = TurnLog(self._log, digest(items), changed_state if self._resume else dict)
         await current.turn.save(items)
         return first
 
@@ -396,7 +396,7 @@ def _answer_calls(items: list[Json], results: Json) -> list[Json]:
 
 
 async def _ask(
-    current: _Run, approve: Approver, state: agents.RunState[Any], items: list[agents.ToolApprovalItem]
+    current: _RunnerCall, approve: Approver, state: agents.RunState[Any], items: list[agents.ToolApprovalItem]
 ) -> None:
     def arguments(item: agents.ToolApprovalItem) -> Any:
         with suppress(ValueError):
@@ -415,7 +415,7 @@ async def _ask(
 class _StepModel(Model):
     """Makes each call of a model a step."""
 
-    def __init__(self, model: Model, current: _Run, agent_name: str, is_main: bool) -> None:
+    def __init__(self, model: Model, current: _RunnerCall, agent_name: str, is_main: bool) -> None:
         """`is_main` is false for a run that application code starts, as in a guardrail. Those can run in parallel."""
         self._model = model
         self._run = current
@@ -572,12 +572,12 @@ async def _invoke_tool(
     if not (current := _current.get()):
         return await invoke()
     ctx, place = current.ctx, [current.token, context.tool_call_id, arguments]
-    inner = _Run(ctx, digest(place), current.config, context.context)
+    inner = _RunnerCall(ctx, digest(place), current.config, context.context)
     options = dict(getattr(function_tool, _OPTIONS, {}))
     # Otherwise, a step that runs beside a repeatable tool would record its change to the context.
-    takes_turns = any(hasattr(each, _REPEATABLE) for each in getattr(context.agent, "tools", ()))
+    is_ordered = any(hasattr(each, _REPEATABLE) for each in getattr(context.agent, "tools", ()))
     async with (
-        current.taking_turn() if takes_turns else nullcontext(),
+        current.running_in_order() if is_ordered else nullcontext(),
         ctx.workspace() if options.pop("workspace", False) else nullcontext(),
         steps.tool_call(ctx),
     ):
@@ -592,7 +592,7 @@ async def _invoke_tool(
             return result
         step = Step(f"tool {function_tool.qualified_name}", **options)
         shared = steps.Shared(context.context, "context", _REMEDY)
-        if not takes_turns:
+        if not is_ordered:
             steps.check_shared(ctx, shared)
         try:
             return restore(

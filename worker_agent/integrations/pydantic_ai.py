@@ -21,9 +21,9 @@ from worker_agent.errors import NonDeterministic, OutcomeUnknown, PermanentError
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.approvals import Approver, ask_caller, decide
 from worker_agent.integrations.common.approvals import approved_by as approved_by
-from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, Turn
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.common.shell import make_shell
-from worker_agent.integrations.common.transcript import FAILED, Transcript
+from worker_agent.integrations.common.transcript import FAILED, ToolCallTracker
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter, ToolCall
@@ -61,14 +61,14 @@ _REMEDY = "durable=False, sequential=True"
 _USAGE = TypeAdapter(RunUsage)
 
 _run_token = ContextVar("run_token", default="")
-_turn: ContextVar[tuple[str | None, Turn] | None] = ContextVar("turn", default=None)
+_turn: ContextVar[tuple[str | None, TurnLog] | None] = ContextVar("turn", default=None)
 """The innermost run that has a `History`: its id and its turn."""
 _transcript: ContextVar[_Reply | None] = ContextVar("transcript", default=None)
 """Set if the innermost run produces a thread's reply."""
 
 
 @dataclass
-class _Reply(Transcript):
+class _Reply(ToolCallTracker):
     files: Sequence[Json] = ()
     """The attachments, until the first model request."""
     is_speaking: bool = False
@@ -311,7 +311,7 @@ class History(AbstractCapability[Any]):
         Args:
             messages: The messages, oldest first.
         """
-        await Turn(self._log).save(_dump(messages), is_end=True)
+        await TurnLog(self._log).save(_dump(messages), is_end=True)
 
     async def clear(self) -> None:
         """Delete the conversation."""
@@ -321,13 +321,13 @@ class History(AbstractCapability[Any]):
         """See `AbstractCapability.wrap_run`."""
         if not Durability.from_run_context(ctx):
             raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
-        with steps.setting(_turn, (ctx.run_id, turn := Turn(self._log, _stable_digest(ctx.prompt)))):
+        with steps.setting(_turn, (ctx.run_id, turn := TurnLog(self._log, _stable_digest(ctx.prompt)))):
             result = await handler()
         await turn.save(_dump(result.new_messages()), is_end=True)
         return result
 
 
-def _turn_of(run: RunContext[Any]) -> Turn | None:
+def _turn_of(run: RunContext[Any]) -> TurnLog | None:
     return found[1] if (found := _turn.get()) and found[0] == run.run_id else None
 
 
@@ -424,8 +424,8 @@ async def _run_tool(
     place: object,
     body: Callable[[], Awaitable[object]],
     run: RunContext[Any],
-    turn: Turn | None,
-    transcript: Transcript | None,
+    turn: TurnLog | None,
+    transcript: ToolCallTracker | None,
 ) -> object:
     """Run a tool's step. It also records what a delegate adds to the run's usage."""
     usage = run.usage

@@ -1,4 +1,4 @@
-"""Frames on a byte stream: a 4-byte length, and a MessagePack array with the messages of one turn of the event loop."""
+"""Frames on a byte stream: a 4-byte length, and a MessagePack array with the messages of one event-loop iteration."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ import tempfile
 from coordinator.common.runtime.files import remove_tree
 
 
-def claim_prefix(parent: str, worker: str) -> str:
+def reset_prefix(parent: str, worker: str) -> str:
     """Return how the temporary directories of a worker's processes start, and remove those of its previous run."""
     name = f"fleet-tmp-{hashlib.sha256(os.fsencode(worker)).hexdigest()[:8]}"  # The hyphens prevent an import.
     prefix = os.path.join(os.path.realpath(parent), name)

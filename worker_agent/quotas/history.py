@@ -65,7 +65,7 @@ def combine(first: Counts, second: Counts, sign: int = 1) -> Counts:
 
 
 class Changes:
-    """What one turn of the ledger adds to the history."""
+    """What one tick of the ledger adds to the history."""
 
     def __init__(self) -> None:
         self.added: dict[str, Counts] = {}

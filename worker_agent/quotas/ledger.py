@@ -5,9 +5,9 @@ Invariants:
 - A reservation is closed once: by its settlement, or by expiry. Expiry charges what a model call last reported, and
   otherwise what is held, since that may be spent. A task's late settlement is charged the difference.
 - A reservation expires early when a later attempt of its task reserves, so a dead attempt never blocks its successor.
-- Between turns, memory holds only the open reservations and the day's top users. Accounts live in storage.
+- Between ticks, memory holds only the open reservations and the day's top users. Accounts live in storage.
 
-One turn is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
+One tick is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
 caller commits those rows and the changes in `history` together before it answers. If that fails, it discards the ledger
 and recovers a new one from storage.
 
@@ -102,7 +102,7 @@ class Ledger:
         self._rows: dict[str, bytes | None] = {}
         self.budgets = SharedBudgets()
         self.history = Changes()
-        """What the current turn adds to the usage history."""
+        """What the current tick adds to the usage history."""
 
     def recover(self, key: str, row: bytes) -> None:
         """Load one stored row from under `STATE`."""
@@ -118,7 +118,7 @@ class Ledger:
     def begin(
         self, policy: Policy, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
     ) -> list[str]:
-        """Start a turn, and return the keys of the rows that it needs."""
+        """Start a tick, and return the keys of the rows that it needs."""
         self._policy, self._now_ms, self._expired, self.history = policy, now_ms, [], Changes()
         if abs(now_ms - self._scanned_at_ms) >= EXPIRY_SCAN_MS:
             expired = [id_ for id_, each in self._open.items() if each.expires_ms <= now_ms]
@@ -142,7 +142,7 @@ class Ledger:
             self._accounts[subject] = Account(subject, self._policy.limits(subject), row)
         for reservation_id in self._expired:
             reservation = self._open[reservation_id]
-            for subject in reservation.subjects:  # An idle ledger has no turns, so the expiry may be long past.
+            for subject in reservation.subjects:  # An idle ledger has no ticks, so the expiry may be long past.
                 self._accounts[subject].advance(reservation.expires_ms)
             self._expire(reservation_id, reservation)
         for account in self._accounts.values():
@@ -154,7 +154,7 @@ class Ledger:
             account = read_account(self._policy, key, row)
             account.advance(self._now_ms)
             if not account.charged and not account.held:
-                self._rows[key] = None  # `take_rows` overrides this if the turn changes the account.
+                self._rows[key] = None  # `take_rows` overrides this if the tick changes the account.
 
     def anonymize(self, user: str) -> None:
         """Count a user's open model calls under ERASED_USER."""
@@ -163,7 +163,7 @@ class Ledger:
                 self._store(reservation_id, each._replace(labels=each.labels._replace(user=ERASED_USER)))
 
     def take_rows(self) -> dict[str, bytes | None]:
-        """End the turn, and return the rows to write. None deletes a row."""
+        """End the tick, and return the rows to write. None deletes a row."""
         rows = self._rows
         for subject in self._changed:
             account = self._accounts[subject]
@@ -175,7 +175,7 @@ class Ledger:
         return rows
 
     def apply(self, operation: QuotaOperation) -> QuotaDecision:
-        """Apply one of the turn's operations. Errors are returned in the decision."""
+        """Apply one of the tick's operations. Errors are returned in the decision."""
         reservation_id = operation.reservation_id
         try:
             check_key(reservation_id, "reservation id")
@@ -193,7 +193,7 @@ class Ledger:
         return _DONE
 
     def describe(self, request: GetQuotaUsageRequest) -> quota_pb2.GetQuotaUsageResponse:
-        """Answer one of the turn's queries."""
+        """Answer one of the tick's queries."""
         policy = self._policy
         count = sum(not each.has_expired for each in self._open.values())
         response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=count)

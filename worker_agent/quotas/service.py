@@ -1,6 +1,6 @@
 """QuotaService: run the ledger on the primary of its system key.
 
-Each turn applies the waiting requests, commits once, and only then answers. The ledger is loaded on first use and has
+Each tick applies the waiting requests, commits once, and only then answers. The ledger is loaded on first use and has
 no timers, so a cluster that uses no quotas pays only for one read per sample of the metrics.
 """
 
@@ -74,14 +74,14 @@ class QuotaService(QuotaServiceServicer):
         self._ledger: Ledger | None = None
         self._querying = asyncio.Lock()
         self._calls: deque[_Call] = deque()
-        self._turns: asyncio.Task[None] | None = None
+        self._ticks: asyncio.Task[None] | None = None
         self._swept_at_s, self._swept_key = clock.monotonic(), ""
 
     async def close(self) -> None:
         """Stop the ledger. Call this after the server has stopped."""
-        if self._turns is not None:
-            self._turns.cancel()
-            await asyncio.wait([self._turns])
+        if self._ticks is not None:
+            self._ticks.cancel()
+            await asyncio.wait([self._ticks])
 
     async def measure_budgets(self) -> Sample:
         """Return the metrics of the shared budgets. They are empty unless this worker hosts the ledger."""
@@ -155,7 +155,7 @@ class QuotaService(QuotaServiceServicer):
             response: GetUsageHistoryResponse = await self._client.router.call("GetUsageHistory", request)
             return response
         if not request.page_token:
-            await self._request([GetQuotaUsageRequest()])  # A turn charges the calls of workers that have died.
+            await self._request([GetQuotaUsageRequest()])  # A tick charges the calls of workers that have died.
         sums = history.Sums(request.by)
         async with self._querying:  # One at a time, because this loop also serves shards.
             token = await self._read_history(request, QUERY_ROWS, sums.add)
@@ -198,17 +198,17 @@ class QuotaService(QuotaServiceServicer):
         if len(self._calls) >= CALLS_MAX:
             raise Overloaded(f"the quota ledger has {CALLS_MAX} calls waiting; try again later")
         self._calls.append(call := _Call(requests, asyncio.get_running_loop().create_future()))
-        if self._turns is None or self._turns.done():
-            self._turns = asyncio.create_task(self._run_turns())
+        if self._ticks is None or self._ticks.done():
+            self._ticks = asyncio.create_task(self._run_ticks())
         if isinstance(outcome := await call.reply, CoordinatorError):
             raise copy(outcome)
         return outcome
 
-    async def _run_turns(self) -> None:
+    async def _run_ticks(self) -> None:
         while calls := self._take_calls():
             outcomes: Sequence[list[Any] | CoordinatorError]
             try:
-                outcomes = await self._turn(calls)
+                outcomes = await self._tick(calls)
             except Exception as error:
                 self._ledger = None  # Memory may differ from storage now.
                 failure = (
@@ -218,7 +218,7 @@ class QuotaService(QuotaServiceServicer):
             for call, outcome in zip(calls, outcomes, strict=True):
                 if not call.reply.done():
                     call.reply.set_result(outcome)
-            await asyncio.sleep(0)  # A turn without a commit never suspends, and heartbeats share this loop.
+            await asyncio.sleep(0)  # A tick without a commit never suspends, and heartbeats share this loop.
 
     def _take_calls(self) -> list[_Call]:
         calls, count = [], 0
@@ -228,7 +228,7 @@ class QuotaService(QuotaServiceServicer):
                 count += len(call.requests)
         return calls
 
-    async def _turn(self, calls: list[_Call]) -> list[list[Any]]:
+    async def _tick(self, calls: list[_Call]) -> list[list[Any]]:
         policy = await self._client.policy_cache.get()
         ledger = self._ledger = self._ledger or await self._load()
         requests = [each for call in calls for each in call.requests]
@@ -258,7 +258,7 @@ class QuotaService(QuotaServiceServicer):
         if added := list(ledger.history.added):
             rows |= ledger.history.rows(await self._store.read(added))
         if not rows:
-            await self._store.confirm()  # Another worker may have hosted the ledger since the last turn.
+            await self._store.confirm()  # Another worker may have hosted the ledger since the last tick.
             return outcomes
         try:
             await self._store.commit(rows)

@@ -52,7 +52,7 @@ class Invocation(NamedTuple):
     task_class: str = ""
     """Such as "P0"."""
     patience_s: float = 1.0
-    """How long a replay may be blocked by an unclaimed entry before its task is paused."""
+    """How long a replay may be blocked by an unmatched entry before its task is paused."""
     was_paused: bool = False
     """Whether a replay that has run out of patience should `Linger` first."""
     thread: str = ""

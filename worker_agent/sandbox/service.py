@@ -76,7 +76,7 @@ class Sandboxes:
         """Why no sandbox can run. None until the probe has ended."""
         self._probing = asyncio.Lock()
 
-    def claim_cgroup(self, worker: str) -> None:
+    def adopt_cgroup(self, worker: str) -> None:
         """Use the worker's cgroup if it is delegated. See `Cgroups`. Blocks."""
         if self._settings.enabled and sys.platform == "linux":
             try:

@@ -20,7 +20,7 @@ from coordinator.features.threads.calls import File
 from coordinator.features.threads.history import model_history, unasked_messages
 from worker_agent.errors import StaleRead
 from worker_agent.runtime.blocking import BlockingView, blocking
-from worker_agent.runtime.metering.transcript import cut
+from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import Identity, digest
 from worker_agent.runtime.replay.inbox import Inbox

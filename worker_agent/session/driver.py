@@ -249,7 +249,7 @@ class SessionDriver:
         finally:
             self._is_busy = False
 
-    def _set_timer(self, step: interface.Step | None) -> None:
+    def _set_timer(self, step: interface.SessionOutput | None) -> None:
         if step is None:
             return
         if self._timer is not None:

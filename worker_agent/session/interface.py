@@ -246,7 +246,7 @@ Action = (
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class SessionOutput:
     """Actions to perform, and the deadline for the next `on_advance` call (None if no timer is set)."""
 
     actions: tuple[Action, ...] = ()

@@ -67,9 +67,9 @@ from worker_agent.session.interface import (
     ReportsReady,
     Send,
     SendHeartbeat,
+    SessionOutput,
     SessionTimeouts,
     SetClock,
-    Step,
     StopLaunch,
     StopRequested,
     StreamEnded,
@@ -225,7 +225,7 @@ class WorkerSession:
 
     # Inputs
 
-    def on_event(self, now: Monotonic, event: Event) -> Step:
+    def on_event(self, now: Monotonic, event: Event) -> SessionOutput:
         """Handle an event."""
         self._abort_runs(self._lease.poll_expired(now))
         match event:
@@ -255,7 +255,7 @@ class WorkerSession:
                 assert_never(event)
         return self._step()
 
-    def on_advance(self, now: Monotonic) -> Step:
+    def on_advance(self, now: Monotonic) -> SessionOutput:
         """Handle expired timers."""
         self._abort_runs(self._lease.poll_expired(now))
         if self._deadline is not None and now >= self._deadline:
@@ -281,9 +281,9 @@ class WorkerSession:
                     assert_never(self._phase)
         return self._step()
 
-    def _step(self) -> Step:
+    def _step(self) -> SessionOutput:
         actions, self._actions = tuple(self._actions), []
-        return Step(actions, self._lease.next_wake(self._deadline))
+        return SessionOutput(actions, self._lease.next_wake(self._deadline))
 
     def _abort_runs(self, has_lease_ended: bool, reason: str = "the session lease ended") -> None:
         if has_lease_ended:

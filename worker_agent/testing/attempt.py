@@ -1,4 +1,4 @@
-"""One attempt in `AppTester`. It is the executor's `Attempt` without the process, the quotas and the time limit.
+"""One attempt in `AppTester`. It is `ExecutorAttempt` without the process, the quotas and the time limit.
 
 Every failure is final, so that the test sees it and decides about a retry.
 """
@@ -81,7 +81,7 @@ from worker_agent.sandbox.service import Sandboxes, Unmetered
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.tasks.executor.link import OwnerLink
-from worker_agent.tasks.executor.pause import FREE_ENTRIES, Pause
+from worker_agent.tasks.executor.waiting import FREE_ENTRIES, Waiter
 from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.testing.cluster import FOREVER_S, MemoryCluster
 
@@ -114,7 +114,7 @@ class MemoryAttempt:
     def __init__(self, tester: Tester, held: Held) -> None:
         self.tester, self.cluster = tester, tester._cluster
         self.link = OwnerLink(self.cluster.holder, held, self.cluster.clock, self._on_notice, self._on_revoked)
-        self.pause = Pause(self.cluster.clock, self._on_pause)
+        self.waiter = Waiter(self.cluster.clock, self._on_wait_change)
         sent = held.assignment
         key = f"{sent.task_id}.{sent.submitted_unix_ms}"
         has_journal = sent.steps + sent.outputs > 0 and not sent.resident_memory_mb
@@ -166,7 +166,7 @@ class MemoryAttempt:
         self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=reason))
 
     def _on_notice(self, notice: AttemptNotice) -> None:
-        self.pause.notify(notice)
+        self.waiter.notify(notice)
         if notice.is_cancelled:
             self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CANCELLED, error="cancelled by a caller"))
         if notice.HasField("interruption"):
@@ -174,12 +174,12 @@ class MemoryAttempt:
             interrupt = partial(self.tester._runner.interrupt, *self.invocation[:2], cause.message_id, cause.may_take)
             asyncio.get_running_loop().call_soon(interrupt)  # After the handler has been started.
 
-    def _on_pause(self) -> None:
+    def _on_wait_change(self) -> None:
         self.cluster.note_change()
         if self._result is None:
-            idle_since_ms = self.cluster.clock.wall_ms() if self.pause.is_idle else 0
+            idle_since_ms = self.cluster.clock.wall_ms() if self.waiter.is_idle else 0
             report = AttemptReport(
-                idle_since_unix_ms=idle_since_ms, wait=self.pause.current_wait(), resident=self._resident
+                idle_since_unix_ms=idle_since_ms, wait=self.waiter.current_wait(), resident=self._resident
             )
             self.cluster.holder.report(self._held, report)
 
@@ -194,7 +194,7 @@ class MemoryAttempt:
         except Released:
             self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED))
         except Suspended:
-            self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUSPENDED, wait=self.pause.condition))
+            self.stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUSPENDED, wait=self.waiter.condition))
         except BaseException as error:
             if self._result is None and (self.task.cancelling() or isinstance(error, GeneratorExit)):
                 raise  # The event loop is closing.
@@ -261,7 +261,7 @@ class MemoryAttempt:
         delay_s = (until_ms - cluster.clock.wall_ms()) / 1000
         timer = asyncio.get_running_loop().call_later(delay_s, cluster.move_to, until_ms) if is_real else None
         try:
-            return await self.pause.wait(request, math.inf if self._resident else 0 if leaves else FOREVER_S)
+            return await self.waiter.wait(request, math.inf if self._resident else 0 if leaves else FOREVER_S)
         finally:
             if timer:
                 timer.cancel()
@@ -314,7 +314,7 @@ class MemoryAttempt:
                 for entry in entries:
                     self._note(entry)
                 link.forget_reads(has_committed=True)
-                self.pause.note_commit()
+                self.waiter.note_commit()
                 return request.respond(None)
             case StartStep() | Now():
                 self.unrecorded_steps += isinstance(request, StartStep)
@@ -324,7 +324,7 @@ class MemoryAttempt:
             case Wait():
                 return request.respond(await self._wait(request))
             case DropSignals(ids):
-                link.drop_signals(self.pause.drop_signals(ids))
+                link.drop_signals(self.waiter.drop_signals(ids))
                 return request.respond(None)
             case Result(task_id):
                 task = await link.outcome(task_id)
@@ -342,7 +342,7 @@ class MemoryAttempt:
                 return await self._sandbox.serve(request)
             case ReportResident(state):
                 self._resident = ResidentReport(state=state)
-                self._on_pause()
+                self._on_wait_change()
                 return request.respond(cluster.clock.wall_ms())
             case ConfirmLease():
                 return request.respond(FOREVER_S)

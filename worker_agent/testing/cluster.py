@@ -43,9 +43,9 @@ from worker_agent.data.storage.interface import Reader
 from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
-from worker_agent.tasks.executor.pause import Pause
+from worker_agent.tasks.executor.waiting import Waiter
 from worker_agent.tasks.owner import letters, queries, schedules
-from worker_agent.tasks.owner.attempts import Attempt
+from worker_agent.tasks.owner.attempts import OwnerAttempt
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
 from worker_agent.tasks.owner.machine import Context, Owner
@@ -59,7 +59,7 @@ FOREVER_S = 1e12
 SLOTS = 1_000_000
 BUSY_S = 1.0
 """How long `settle` waits in real time for a task that has one branch waiting and another running."""
-QUIET_TURNS = 3
+QUIET_ITERATIONS = 3
 """After this many event-loop iterations without a frame, a write or a notice, the cluster counts as quiet."""
 DRAIN_ROUNDS_MAX = 20
 """Bounds `drain`, because another task may keep the owner busy forever."""
@@ -68,7 +68,7 @@ DRAIN_ROUNDS_MAX = 20
 class Running(Protocol):
     """An attempt whose handler has not ended."""
 
-    pause: Pause
+    waiter: Waiter
     task: asyncio.Task[None]
 
     def fail(self, error: BaseException) -> None:
@@ -210,20 +210,20 @@ class MemoryCluster:
         self._changes += 1
         self.driver.flush()
         for each in self.running.values():
-            each.pause.notify(AttemptNotice())
+            each.waiter.notify(AttemptNotice())
 
     def _next_ms(self) -> float:
         """Return the time of the next timer, or infinity."""
         now_ms, left_s = self.clock.wall_ms(), self._node.dispatcher.wake_at_s - self.clock.monotonic()
-        waits = filter(None, (each.pause.current_wait() for each in self.running.values()))
+        waits = filter(None, (each.waiter.current_wait() for each in self.running.values()))
         times = (each.until_unix_ms for each in waits if each.until_unix_ms > now_ms)
         return min(self.owner.wake_at_ms, now_ms + math.ceil(1000 * min(left_s, 2 * FOREVER_S)), *times)
 
     def _is_idle(self, held: Held) -> bool:
         """Return whether an attempt can only go on once the clock moves, or another task or the test acts."""
-        pause, claim = self.running[held].pause, cast(Attempt | None, self._instance.claims.get(held.id))
-        wait = pause.current_wait()
-        return bool(claim and wait and pause.is_idle and all(each in claim.awaited for each in wait.children))
+        waiter, claim = self.running[held].waiter, cast(OwnerAttempt | None, self._instance.claims.get(held.id))
+        wait = waiter.current_wait()
+        return bool(claim and wait and waiter.is_idle and all(each in claim.awaited for each in wait.children))
 
     async def drain(self) -> bool:
         """Wait until the owner and the instance are quiet. Return False if they are not after `DRAIN_ROUNDS_MAX`."""
@@ -231,7 +231,7 @@ class MemoryCluster:
             if self.owner not in self.driver.tenures:
                 raise CoordinatorError("the tester's owner of tasks has failed; see the log")
             changes = self._changes
-            for _ in range(QUIET_TURNS):
+            for _ in range(QUIET_ITERATIONS):
                 await asyncio.sleep(0)
             if self._next_ms() <= self.clock.wall_ms():
                 self.move_to(0)
@@ -245,7 +245,7 @@ class MemoryCluster:
         """Return when every task has ended or waits."""
         while True:
             if await self.drain():
-                if not (busy := [each.pause for held, each in self.running.items() if not self._is_idle(held)]):
+                if not (busy := [each.waiter for held, each in self.running.items() if not self._is_idle(held)]):
                     return
                 is_partly_waiting = all(each.current_wait() and not each.is_idle for each in busy)
                 try:

@@ -367,7 +367,7 @@ class AppTester:
     def _submit(
         self, name: TaskFunction | str, arguments: Mapping[str, Any] | None, user: str, label: str, on_busy: str = ""
     ) -> str:
-        """Submit a task, or replay the dead letter that has this label. Return its id."""
+        """Submit a task, or redrive the dead letter that has this label. Return its id."""
         check_arguments(name, arguments)
         cluster, text = self._cluster, encode(arguments or {}, "the arguments")
         submission = task_pb2.TaskSubmission(name=task_name(name), arguments=text, user=user)
@@ -377,15 +377,16 @@ class AppTester:
             return self._ids.setdefault(label, task_id) if label else task_id
         home, first = cluster.owner.find(self._ids[label])
         state = cluster.owner.current(home, first).task.state
-        if state in model.FINAL_STATES - model.REPLAYABLE_STATES or home.arguments(first) != text:
+        if state in model.FINAL_STATES - model.REDRIVABLE_STATES or home.arguments(first) != text:
             raise InvalidRequest(
                 f"cannot retry task {label!r}, whose state is {model.state_name(state)}; "
                 "repeat a task_id only after a failure, and with the same arguments"
             )
-        if state in model.REPLAYABLE_STATES:
+        if state in model.REDRIVABLE_STATES:
             cluster.offer()
-            cluster.move_to(cluster.clock.wall_ms() + 1)  # Only children that failed before a replay run again with it.
-            cluster.driver.apply(cluster.owner.replay, *self._find(label))
+            # Only children that failed before a redrive run again with it.
+            cluster.move_to(cluster.clock.wall_ms() + 1)
+            cluster.driver.apply(cluster.owner.redrive, *self._find(label))
         return self._ids[label]
 
     def _find(self, task_id: str) -> tuple[Home, TaskRow]:

@@ -6,7 +6,7 @@ The protocols between instances and the owners of tasks, and among owners.
 Each instance keeps one stream to each shard worker. It carries two protocols:
 
 - Slots. The instance reports its free slots, and a dispatcher offers it tasks. When the pool is full, dispatchers
-  announce their demand, and the instance grants each freed slot to one of them. See worker_agent/tasks/executor/slots.py.
+  announce their demand, and the instance allots each freed slot to one of them. See worker_agent/tasks/executor/slots.py.
 - Attempts. The instance numbers an attempt's writes, and keeps them until they are acked. After a broken stream or a
   change of owner, the owner reclaims the attempt, and the instance resends what is not stored. See
   worker_agent/tasks/executor/holder.py.
@@ -61,7 +61,7 @@ Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
 
 @_typing.final
 class InstanceFrame(_message.Message):
-    """Everything that an instance has to send to one shard worker in one event-loop turn."""
+    """Everything that an instance has to send to one shard worker in one event-loop iteration."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -294,7 +294,7 @@ class PoolLoad(_message.Message):
     pool: _builtins.str
     """The pool."""
     free: _builtins.int
-    """Slots that are free, or granted to this dispatcher."""
+    """Slots that are free, or allotted to this dispatcher."""
     unreserved: _builtins.int
     """Those of them that are not reserved for P0."""
     busy: _builtins.int
@@ -865,7 +865,7 @@ Global___TakeRequest: _TypeAlias = TakeRequest  # noqa: Y015
 
 @_typing.final
 class DispatcherFrame(_message.Message):
-    """Everything that a shard worker has to send to one instance in one turn."""
+    """Everything that a shard worker has to send to one instance in one event-loop iteration."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1326,7 +1326,7 @@ class Letter(_message.Message):
     only_user: _builtins.str
     """If set, the tasks of other users are reported as not found."""
     run_unix_ms: _builtins.int
-    """With `watch`: the sender's `run_unix_ms`. A child that failed before its parent was replayed is replayed too."""
+    """With `watch`: the sender's `run_unix_ms`. A child that failed before its parent was redriven is redriven too."""
     @_builtins.property
     def submission(self) -> _task_pb2.TaskSubmission:
         """Creates a child."""

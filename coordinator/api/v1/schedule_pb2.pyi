@@ -156,7 +156,7 @@ class ScheduleRun(_message.Message):
     due_unix_ms: _builtins.int
     """The time that it stands for."""
     claimed_unix_ms: _builtins.int
-    """When it was submitted or replayed."""
+    """When it was submitted or redriven."""
     finished_unix_ms: _builtins.int
     """0 until it is known to have ended."""
     state: _task_pb2.TaskState.ValueType

@@ -389,7 +389,7 @@ class TaskAttempt(_message.Message):
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     APP_VERSION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """Starts at 1, and continues after a replay."""
+    """Starts at 1, and continues after a redrive."""
     instance_id: _builtins.str
     """The worker."""
     incarnation: _builtins.str
@@ -795,7 +795,7 @@ class Task(_message.Message):
     outputs: _builtins.int
     """Stored entries in its output log."""
     run_unix_ms: _builtins.int
-    """When it was submitted or last replayed."""
+    """When it was submitted or last redriven."""
     caller_id: _builtins.str
     """See TaskSubmission."""
     parent_id: _builtins.str
@@ -2294,7 +2294,7 @@ class ResolveDeadLettersResponse(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     RANGES_FIELD_NUMBER: _builtins.int
     count: _builtins.int
-    """Tasks replayed or dropped."""
+    """Tasks redriven or dropped."""
     @_builtins.property
     def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
         """With `is_routed` and `all`: the shards that this answer covers."""

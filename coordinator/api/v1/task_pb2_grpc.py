@@ -220,7 +220,7 @@ class TaskServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResolveDeadLetters(self, request, context):
-        """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest.
+        """Redrives or drops failed tasks. It refuses a schedule's run while another is unfinished, after redriving the rest.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

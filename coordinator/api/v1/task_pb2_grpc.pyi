@@ -62,7 +62,7 @@ class TaskServiceStub:
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
-    """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
+    """Redrives or drops failed tasks. It refuses a schedule's run while another is unfinished, after redriving the rest."""
     ListThreads: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListThreadsRequest, _task_pb2.ListThreadsResponse]
     """Returns a page of a user's threads. A submission with a `thread` posts a message, and FollowTasks follows one."""
     ReadThread: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadThreadRequest, _task_pb2.ReadThreadResponse]
@@ -118,7 +118,7 @@ class TaskServiceAsyncStub(TaskServiceStub):
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
-    """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
+    """Redrives or drops failed tasks. It refuses a schedule's run while another is unfinished, after redriving the rest."""
     ListThreads: _aio.UnaryUnaryMultiCallable[_task_pb2.ListThreadsRequest, _task_pb2.ListThreadsResponse]  # type: ignore[assignment]
     """Returns a page of a user's threads. A submission with a `thread` posts a message, and FollowTasks follows one."""
     ReadThread: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadThreadRequest, _task_pb2.ReadThreadResponse]  # type: ignore[assignment]
@@ -231,7 +231,7 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _task_pb2.ResolveDeadLettersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.ResolveDeadLettersResponse, _abc.Awaitable[_task_pb2.ResolveDeadLettersResponse]]:
-        """Replays or drops failed tasks. It refuses a schedule's run while another is unfinished, after replaying the rest."""
+        """Redrives or drops failed tasks. It refuses a schedule's run while another is unfinished, after redriving the rest."""
 
     @_abc_1.abstractmethod
     def ListThreads(

@@ -258,7 +258,7 @@ class _LaunchStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaunchSta
     LAUNCH_STATE_SKIPPED: _LaunchState.ValueType  # 8
     """It did not run because of a policy, a pause or a schedule change."""
     LAUNCH_STATE_WAITING: _LaunchState.ValueType  # 9
-    """It is committed and waiting for an earlier run, a retry backoff, its turn, or a free worker slot."""
+    """It is committed and waiting for an earlier run, a retry backoff, a catch-up, or a free worker slot."""
     LAUNCH_STATE_CANCELLED: _LaunchState.ValueType  # 10
     """It was cancelled before or during the run."""
 
@@ -284,7 +284,7 @@ LAUNCH_STATE_MISSED: LaunchState.ValueType  # 7
 LAUNCH_STATE_SKIPPED: LaunchState.ValueType  # 8
 """It did not run because of a policy, a pause or a schedule change."""
 LAUNCH_STATE_WAITING: LaunchState.ValueType  # 9
-"""It is committed and waiting for an earlier run, a retry backoff, its turn, or a free worker slot."""
+"""It is committed and waiting for an earlier run, a retry backoff, a catch-up, or a free worker slot."""
 LAUNCH_STATE_CANCELLED: LaunchState.ValueType  # 10
 """It was cancelled before or during the run."""
 Global___LaunchState: _TypeAlias = LaunchState  # noqa: Y015
@@ -783,7 +783,7 @@ class CronJobSpec(_message.Message):
     """ALL: how many launches one catch-up may make."""
     start_deadline_s: _builtins.float
     """Maximum start delay in seconds, after which `catch_up` applies. It also limits the wait for a free worker slot.
-    Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or for a turn in a catch-up does not count.
+    Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or in a catch-up queue does not count.
     """
     retry: Global___RetryPolicy.ValueType
     """When a launch may be tried again."""

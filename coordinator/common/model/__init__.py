@@ -1,6 +1,6 @@
 """Shared data types and exceptions. This package imports nothing else from the project."""
 
-from coordinator.common.model.clock import NEVER_MS, Clock, ManualClock, Monotonic, SystemClock, WallMs
+from coordinator.common.model.clock import UNSET_MS, Clock, ManualClock, Monotonic, SystemClock, WallMs
 from coordinator.common.model.cluster import ClusterSettings, LogRecord
 from coordinator.common.model.keys import HASH_SPACE, KEY_BYTES_MAX, check_key, key_hash
 from coordinator.common.model.master import AdmittedMaster, Member, Members
@@ -11,7 +11,7 @@ from coordinator.common.model.shard import LostPrimary, Shard
 __all__ = [
     "HASH_SPACE",
     "KEY_BYTES_MAX",
-    "NEVER_MS",
+    "UNSET_MS",
     "AdmittedMaster",
     "Clock",
     "ClusterSettings",

@@ -22,7 +22,7 @@ WallMs = NewType("WallMs", int)
 
 TIME_HEADER = "X-Time-Unix-Ms"
 """The wall clock in health responses. `Date` has only seconds, which is too coarse to compare clocks."""
-NEVER_MS = WallMs(0)
+UNSET_MS = WallMs(0)
 """The timestamp of something that has not happened."""
 LEASE_MARGIN = 1.25
 """Whoever waits for another's lease to end waits this many times as long, because clocks differ in speed."""

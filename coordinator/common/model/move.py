@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from coordinator.common.model.clock import NEVER_MS, WallMs
+from coordinator.common.model.clock import UNSET_MS, WallMs
 
 
 class MoveKind(enum.Enum):
@@ -60,8 +60,8 @@ class Move:
     phase: MovePhase
     reason: str = ""
     cause: str = ""
-    started_ms: WallMs = NEVER_MS
-    phase_since_ms: WallMs = NEVER_MS
+    started_ms: WallMs = UNSET_MS
+    phase_since_ms: WallMs = UNSET_MS
     outcome: str = ""
     at: int = 0
     """SPLIT: first key hash of the upper half."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from coordinator.common.model.clock import NEVER_MS, WallMs
+from coordinator.common.model.clock import UNSET_MS, WallMs
 
 
 class NodeState(enum.Enum):
@@ -31,9 +31,9 @@ class Node:
     incarnation: str = ""
     state: NodeState = NodeState.JOINING
     drain_requested: bool = False
-    suspect_since_ms: WallMs = NEVER_MS
-    state_since_ms: WallMs = NEVER_MS
-    registered_ms: WallMs = NEVER_MS
+    suspect_since_ms: WallMs = UNSET_MS
+    state_since_ms: WallMs = UNSET_MS
+    registered_ms: WallMs = UNSET_MS
     labels: tuple[tuple[str, str], ...] = ()
     """Sorted pairs of name and value."""
     configured_weight: float = 1.0
@@ -42,13 +42,13 @@ class Node:
     """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
     is_stateless: bool = False
     """The worker only runs tasks."""
-    stopped_ms: WallMs = NEVER_MS
+    stopped_ms: WallMs = UNSET_MS
     """When it last stopped cleanly, unless it has failed since."""
 
     @property
     def is_suspect(self) -> bool:
         """Whether the leader has marked it as unresponsive."""
-        return self.suspect_since_ms != NEVER_MS
+        return self.suspect_since_ms != UNSET_MS
 
     @property
     def may_receive(self) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from coordinator.common.model.clock import NEVER_MS, WallMs
+from coordinator.common.model.clock import UNSET_MS, WallMs
 
 SPLIT_BYTES = 128 << 20
 """A larger shard is split, into halves of equal size instead of equal numbers of users."""
@@ -83,7 +83,7 @@ class Shard:
     """Workers that dropped out of `in_sync` after a failure. Cleared once the shard is fully replicated without them.
     """
     generation: int = 0
-    moved_ms: WallMs = NEVER_MS
+    moved_ms: WallMs = UNSET_MS
     is_initialized: bool = False
     """True once every initial replica has created its store. Nothing is served until then. Afterwards, a missing store
     means data loss.

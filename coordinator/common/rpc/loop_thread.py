@@ -109,17 +109,17 @@ class LoopThread:
     def iterate(self, items: AsyncGenerator[Result, None]) -> Generator[Result, None, None]:
         """Run an async generator on the loop and yield its items."""
         # After Ctrl-C, the pending step must finish cancelling before the generator can be closed.
-        turn = asyncio.Lock()
+        lock = asyncio.Lock()
 
         async def next_item() -> list[Result]:
-            async with turn:
+            async with lock:
                 try:
                     return [await anext(items)]
                 except StopAsyncIteration:
                     return []
 
         async def close() -> None:
-            async with turn:
+            async with lock:
                 await items.aclose()
 
         try:

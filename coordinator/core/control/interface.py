@@ -192,7 +192,7 @@ Action = Propose | SendToNode | SendAssignment | Dispatch | CloseSession
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class Reaction:
     """Actions to execute now, and the latest time at which to call the controller again."""
 
     actions: tuple[Action, ...] = ()
@@ -202,11 +202,11 @@ class Step:
 class Controller(Protocol):
     """A state machine that makes one kind of decision for the leader."""
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         ...
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         ...
 

@@ -34,12 +34,12 @@ from coordinator.core.control.interface import (
     LaunchReported,
     PlanReady,
     ProposalEnded,
+    Reaction,
     ReplicasReported,
     SendAssignment,
     SessionClosed,
     SessionOpened,
     StatsReported,
-    Step,
     Tokens,
 )
 from coordinator.core.control.liveness import NodeLive
@@ -213,7 +213,7 @@ class LeaderControl:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         self._now = now
         actions: list[Action] = []
@@ -237,7 +237,7 @@ class LeaderControl:
                 actions += self._memory_pressure.fail_over(now, event.node_id)
         return self._finish(now, wall, actions)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         self._now = now
         actions: list[Action] = []
@@ -268,11 +268,11 @@ class LeaderControl:
         for controller in self._subscribers.get(type(event), ()):
             self._collect(actions, controller, controller.on_event(now, wall, event))
 
-    def _collect(self, actions: list[Action], controller: Controller, step: Step) -> None:
+    def _collect(self, actions: list[Action], controller: Controller, step: Reaction) -> None:
         actions += step.actions
         self._wakes[controller] = step.next_wake
 
-    def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Step:
+    def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Reaction:
         for opened in self._membership.take_welcomed():
             self._unsent.add(opened.hello.node.id)
             self._urgent.add(opened.hello.node.id)
@@ -283,7 +283,7 @@ class LeaderControl:
         dispatches = [action for action in actions if isinstance(action, Dispatch)]
         first = [action for action in actions if not isinstance(action, Dispatch)]
         deliverable = [dispatch for dispatch in dispatches if self._membership.session_of(dispatch.node_id) is not None]
-        return Step((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
+        return Reaction((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
 
     def _send_assignments(self, now: Monotonic) -> tuple[list[Action], Monotonic | None]:
         """Return the assignments that are due, and the time at which the next one is.

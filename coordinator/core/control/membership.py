@@ -47,12 +47,12 @@ from coordinator.core.control.interface import (
     HeartbeatReceived,
     LaunchReported,
     ProposalEnded,
+    Reaction,
     ReplicasReported,
     SendToNode,
     SessionClosed,
     SessionOpened,
     StatsReported,
-    Step,
     Tokens,
 )
 from coordinator.core.control.liveness import (
@@ -178,7 +178,7 @@ class Membership:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         self._detect_stall(now)
         actions: list[Action] = []
@@ -210,16 +210,16 @@ class Membership:
                 actions += self._on_ended(now, event)
         return self._step(now, actions)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         self._detect_stall(now)
         return self._step(now, [])
 
-    def _step(self, now: Monotonic, actions: list[Action]) -> Step:
+    def _step(self, now: Monotonic, actions: list[Action]) -> Reaction:
         for node_id in self._timers.take_due(now):
             actions += self._reconcile(now, node_id)
         self._planned_wake = self._timers.next_wake()
-        return Step(tuple(actions), self._planned_wake)
+        return Reaction(tuple(actions), self._planned_wake)
 
     def _detect_stall(self, now: Monotonic) -> None:
         suspect_s = self._settings.suspect_s

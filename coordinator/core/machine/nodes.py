@@ -10,7 +10,7 @@ import math
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
-from coordinator.common.model import NEVER_MS, LostPrimary, Node, NodeState
+from coordinator.common.model import UNSET_MS, LostPrimary, Node, NodeState
 from coordinator.common.model.codec import node_from_proto
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
@@ -62,9 +62,9 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             reported,
             state=NodeState.JOINING,
             drain_requested=False,
-            suspect_since_ms=NEVER_MS,
+            suspect_since_ms=UNSET_MS,
             registered_ms=draft.time_ms,
-            stopped_ms=NEVER_MS,
+            stopped_ms=UNSET_MS,
             configured_weight=reported.weight,
         )
         draft.put_node(node)
@@ -82,13 +82,13 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     draft.put_node(
         replace(
             reported,
-            stopped_ms=before.stopped_ms if before.state is NodeState.DOWN or not restarted else NEVER_MS,
+            stopped_ms=before.stopped_ms if before.state is NodeState.DOWN or not restarted else UNSET_MS,
             weight=before.weight if reported.weight == before.configured_weight else reported.weight,
             configured_weight=reported.weight,
             state=before.state if keeps_state else NodeState.JOINING,
             state_since_ms=before.state_since_ms,
             drain_requested=before.drain_requested,
-            suspect_since_ms=before.suspect_since_ms if keeps_state else NEVER_MS,
+            suspect_since_ms=before.suspect_since_ms if keeps_state else UNSET_MS,
             registered_ms=before.registered_ms,
         )
     )
@@ -112,7 +112,7 @@ def activate_node(draft: Draft, command: command_pb2.ActivateNode) -> None:
     elif node.is_suspect:
         draft.record("node", node.id, "is responsive again")
         retract_loss(draft, LostPrimary(node.id, node.suspect_since_ms))
-    draft.put_node(replace(node, state=state, suspect_since_ms=NEVER_MS))
+    draft.put_node(replace(node, state=state, suspect_since_ms=UNSET_MS))
 
 
 def suspect_node(draft: Draft, command: command_pb2.SuspectNode) -> None:
@@ -134,8 +134,8 @@ def expire_node(draft: Draft, command: command_pb2.ExpireNode) -> None:
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state in (NodeState.DOWN, NodeState.LEFT):
         return
-    stopped_ms = draft.time_ms if command.is_clean else NEVER_MS
-    draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=NEVER_MS, stopped_ms=stopped_ms))
+    stopped_ms = draft.time_ms if command.is_clean else UNSET_MS
+    draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=UNSET_MS, stopped_ms=stopped_ms))
     draft.record("node", node.id, f"is down: {command.reason or 'session lease expired'}")
     lose_replicas(draft, Loss(node.id, "down", command.loss, is_process_gone=True, is_counted=node.is_suspect))
 
@@ -183,7 +183,7 @@ def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
             f"worker {node.id} still holds {len(held)} shards (including shard {held[0]}); drain it first",
         )
     _clear_shard_references(draft, node.id)
-    draft.put_node(replace(node, state=NodeState.LEFT, suspect_since_ms=NEVER_MS, drain_requested=False))
+    draft.put_node(replace(node, state=NodeState.LEFT, suspect_since_ms=UNSET_MS, drain_requested=False))
     draft.record("node", node.id, "has left")
 
 

@@ -17,7 +17,7 @@ from immutables import Map
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import (
-    NEVER_MS,
+    UNSET_MS,
     AdmittedMaster,
     ClusterSettings,
     LogRecord,
@@ -48,7 +48,7 @@ class State:
 
     cluster_id: str = ""
     index: int = 0
-    time_ms: WallMs = NEVER_MS
+    time_ms: WallMs = UNSET_MS
     settings: ClusterSettings = field(default_factory=ClusterSettings)
     nodes: Map[str, Node] = field(default_factory=Map)
     shards: Map[int, Shard] = field(default_factory=Map)

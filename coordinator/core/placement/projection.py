@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from coordinator.common.config.settings import PlacementSettings
-from coordinator.common.model import NEVER_MS, Move, MoveKind, Node, NodeState, Shard, WallMs
+from coordinator.common.model import UNSET_MS, Move, MoveKind, Node, NodeState, Shard, WallMs
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import Exclusions, PlannedMove, Refusals
 from coordinator.core.placement.ring import Ring, RingMember, shard_position
@@ -176,7 +176,7 @@ class Projection:
 
     def in_cooldown(self, shard: Shard) -> bool:
         """Return whether the shard moved too recently to move again. Updates `wake_ms`."""
-        if shard.moved_ms == NEVER_MS:
+        if shard.moved_ms == UNSET_MS:
             return False
         ends_ms = WallMs(shard.moved_ms + self._times.cooldown_ms)
         if self._times.now_ms >= ends_ms:

@@ -13,7 +13,7 @@ from itertools import islice
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Outcome, Proposals
 from coordinator.core.machine.state import State
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
@@ -40,7 +40,7 @@ class ConfigJobsControl:
         """Return one warning per configured job that the state machine refused."""
         return self._problems
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Track the state and the outcome of proposals."""
         if isinstance(event, Applied):
             self._state = event.state
@@ -52,13 +52,13 @@ class ConfigJobsControl:
                 del self._todo[job_id]
         return self.on_advance(now, wall)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Propose the remaining changes."""
         if self._todo is None and self._state.cluster_id:
             self._todo = self._differences()
         if not self._todo:
-            return Step()
-        return Step(tuple(self._apply_jobs(now)), self._proposals.next_free(now))
+            return Reaction()
+        return Reaction(tuple(self._apply_jobs(now)), self._proposals.next_free(now))
 
     def _differences(self) -> dict[str, CronJobSpec | None]:
         # A protobuf round trip gives the specs the same defaults and order that the state has.

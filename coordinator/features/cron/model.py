@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from coordinator.common.model.clock import NEVER_MS, WallMs
+from coordinator.common.model.clock import UNSET_MS, WallMs
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.options import (
     DAY_S,
@@ -144,7 +144,7 @@ class CronJobSpec:
     catch_up_limit: Annotated[int, Range(1, 1000)] = 10
     """Most launches that "all" makes."""
     start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
-    """How late a launch may start. Waiting for an earlier run or for its turn in a catch-up does not count."""
+    """How late a launch may start. Waiting for an earlier run or in a catch-up queue does not count."""
     retry: RetryPolicy = RetryPolicy.ON_LOST
     """"on_lost" retries when the worker is lost; "on_failure" also retries failures and timeouts. With "never", a
     launch starts at most once."""
@@ -184,9 +184,9 @@ class CronJob:
     backups: tuple[str, ...] = ()
     paused: bool = False
     source: str = "api"
-    decided_until_ms: WallMs = NEVER_MS
-    created_ms: WallMs = NEVER_MS
-    updated_ms: WallMs = NEVER_MS
+    decided_until_ms: WallMs = UNSET_MS
+    created_ms: WallMs = UNSET_MS
+    updated_ms: WallMs = UNSET_MS
     generation: int = 0
     skipped_intervals: tuple[SkippedInterval, ...] = ()
     """Invariant: the end times are ascending and later than `decided_until_ms`."""
@@ -210,8 +210,8 @@ class LaunchAttempt:
     worker: str
     state: LaunchState
     reason: str = ""
-    started_ms: WallMs = NEVER_MS
-    finished_ms: WallMs = NEVER_MS
+    started_ms: WallMs = UNSET_MS
+    finished_ms: WallMs = UNSET_MS
     exit_status: int = 0
 
 
@@ -226,14 +226,14 @@ class Launch:
     state: LaunchState = LaunchState.COMMITTED
     trigger: LaunchTrigger = LaunchTrigger.SCHEDULE
     reason: str = ""
-    committed_ms: WallMs = NEVER_MS
-    started_ms: WallMs = NEVER_MS
-    finished_ms: WallMs = NEVER_MS
+    committed_ms: WallMs = UNSET_MS
+    started_ms: WallMs = UNSET_MS
+    finished_ms: WallMs = UNSET_MS
     exit_status: int = 0
     output: bytes = field(default=b"", repr=False)
     cause: str = ""
-    due_ms: WallMs = NEVER_MS
-    not_before_ms: WallMs = NEVER_MS
+    due_ms: WallMs = UNSET_MS
+    not_before_ms: WallMs = UNSET_MS
     cancel_reason: str = ""
     earlier_attempts: tuple[LaunchAttempt, ...] = ()
 

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, WallMs
-from coordinator.core.control.interface import Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.interface import Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.proposals import Outcome, Proposals
 from coordinator.core.control.timers import earliest
@@ -46,7 +46,7 @@ class OwnershipControl:
         self._due: Monotonic | None = now
         self._shards_assigned = False
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Track the state and the outcome of proposals."""
         if isinstance(event, Applied):
             self._state = event.state
@@ -58,39 +58,39 @@ class OwnershipControl:
                 self._schedule(now)
         return self.on_advance(now, wall)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Run a placement round if one is due and the previous proposal has ended."""
         state = self._state
         if self._round is not None:
             return self._finish_round(now, self._round)
         if not JOBS.of(state):
             self._due = None
-            return Step()
+            return Reaction()
         if not self._shards_assigned:
             self._shards_assigned = bool(state.shards) and all(shard.epoch for shard in state.shards.values())
         if self._due is None or not self._shards_assigned:
-            return Step()
+            return Reaction()
         if now < self._due:
-            return Step((), self._due)
+            return Reaction((), self._due)
         if not self._proposals.is_free(now, state.index, _SUBJECT):
-            return Step((), self._proposals.next_free(now))
+            return Reaction((), self._proposals.next_free(now))
         self._due = None
         self._round = self._planning.submit(place_jobs, state, tables=[JOBS.name])
         return self._finish_round(now, self._round)
 
-    def _finish_round(self, now: Monotonic, placed: Future[list[JobAssignment]]) -> Step:
+    def _finish_round(self, now: Monotonic, placed: Future[list[JobAssignment]]) -> Reaction:
         """Propose a round's result once it is ready. Any change since it started has scheduled the next round."""
         if not placed.done():
-            return Step()
+            return Reaction()
         self._round = None
         assignments = [
             command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
             for job_id, owner, backups in placed.result()[:ASSIGNMENTS_MAX]
         ]
         if not assignments:
-            return Step((), self._due)
+            return Reaction((), self._due)
         command = command_pb2.Command(assign_jobs=command_pb2.AssignJobs(assignments=assignments))
-        return Step(self._proposals.propose(now, self._state.index, _SUBJECT, command))
+        return Reaction(self._proposals.propose(now, self._state.index, _SUBJECT, command))
 
     def _schedule(self, now: Monotonic) -> None:
         self._due = earliest(self._due, Monotonic(now + DEBOUNCE_S))

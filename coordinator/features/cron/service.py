@@ -36,11 +36,11 @@ NEXT_MAX = 1_000
 LATEST_DEFAULT = 100
 LATEST_MAX = 10_000
 BACKFILL_OFFSET_MS_MAX = 900
-JOBS_PER_TURN = 10
+JOBS_PER_SLICE = 10
 """Jobs processed between yields to the event loop: about 2 ms with 200 launches each."""
-TIMES_PER_TURN = 50
+TIMES_PER_SLICE = 50
 """Upcoming times computed between yields. A sparse schedule takes about 0.5 ms per time."""
-LAUNCHES_PER_TURN = 200
+LAUNCHES_PER_SLICE = 200
 OUTPUTS_BYTES_MAX = 8 << 20
 """Output budget per response: half the message limit. The rest fits LATEST_MAX launches of 800 bytes."""
 _NEVER_RAN = (LaunchState.MISSED, LaunchState.SKIPPED, LaunchState.CANCELLED)
@@ -70,7 +70,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         for number, job in enumerate(jobs, start=1):
             next_ms = await _next_times(state, job, wall_ms, request.next or 1)
             response.jobs.append(_view(state, job, wall_ms, next_ms, request.next or 1))
-            if number % JOBS_PER_TURN == 0:
+            if number % JOBS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         return response
 
@@ -213,7 +213,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 is_full = outputs_bytes > OUTPUTS_BYTES_MAX
                 response.launches.append(_without_output(launch) if is_full else launch_to_proto(launch))
                 response.without_output += is_full
-            if number % LAUNCHES_PER_TURN == 0:
+            if number % LAUNCHES_PER_SLICE == 0:
                 await asyncio.sleep(0)
         return response
 
@@ -247,10 +247,10 @@ def _required(job_id: str) -> str:
 
 
 async def _yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
-    """Iterate over `items`, yielding to the event loop after every JOBS_PER_TURN of them."""
+    """Iterate over `items`, yielding to the event loop after every JOBS_PER_SLICE of them."""
     for number, item in enumerate(items, start=1):
         yield item
-        if number % JOBS_PER_TURN == 0:
+        if number % JOBS_PER_SLICE == 0:
             await asyncio.sleep(0)
 
 
@@ -292,7 +292,7 @@ async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -
     moment = schedule.next_after(max(WallMs(wall_ms - job.spec.jitter_ms), job.closed_until_ms))
     while moment is not None and len(found) < count:
         found.append(moment)
-        if not len(found) % TIMES_PER_TURN:
+        if not len(found) % TIMES_PER_SLICE:
             await asyncio.sleep(0)
         moment = schedule.next_after(moment)
     return found

@@ -26,7 +26,7 @@ from coordinator.features.monitoring.registry import (
     CLUSTER,
     METRICS,
     SCOPES,
-    Scope,
+    MetricScope,
     Source,
     Subject,
     find_metric,
@@ -35,7 +35,7 @@ from coordinator.features.monitoring.registry import (
 from coordinator.features.monitoring.samples import Sample, combine, count_users
 from coordinator.features.tasks import catalog
 
-Snapshot = dict[Scope, dict[str, dict[str, float]]]
+Snapshot = dict[MetricScope, dict[str, dict[str, float]]]
 """Values by scope, subject name and metric."""
 
 STALE_S_MIN = 3.0

@@ -20,7 +20,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.registry import METRICS, SCOPES, Scope, find_metric, prometheus_name
+from coordinator.features.monitoring.registry import METRICS, SCOPES, MetricScope, find_metric, prometheus_name
 
 Values = Mapping[str, float | None]
 Window = Callable[[str, float], Sequence[float]]
@@ -86,7 +86,7 @@ class Expression:
     _comparisons: Sequence[tuple[_Term, _Term, _Term]] = field(compare=False, repr=False)
 
     @property
-    def scopes(self) -> tuple[Scope, ...]:
+    def scopes(self) -> tuple[MetricScope, ...]:
         """The scopes in which all of its metrics exist."""
         return tuple(scope for scope in SCOPES if all(scope in METRICS[name].scopes for name in self.metrics))
 
@@ -107,18 +107,18 @@ class Expression:
             sides.append((max(pair), min(pair)) if whole.evaluate(values, window) else None)
         return sides
 
-    def to_promql(self, scope: Scope) -> str:
+    def to_promql(self, scope: MetricScope) -> str:
         """Return a query that yields one series for each subject for which the condition holds."""
         return parse(self.text, scope)._root.promql
 
 
 @lru_cache(maxsize=1024)
-def parse(text: str, scope: Scope | None = None) -> Expression:
+def parse(text: str, scope: MetricScope | None = None) -> Expression:
     """Parse a condition. Raises ExpressionError, also if a metric does not exist in `scope`."""
     return _Compiler(text, scope or "cluster").compile()
 
 
-def check_expression(text: str, scope: Scope | None = None) -> str:
+def check_expression(text: str, scope: MetricScope | None = None) -> str:
     """Return why a condition is invalid, or an empty string."""
     try:
         parse(text, scope)
@@ -128,7 +128,7 @@ def check_expression(text: str, scope: Scope | None = None) -> str:
 
 
 class _Compiler:
-    def __init__(self, text: str, scope: Scope) -> None:
+    def __init__(self, text: str, scope: MetricScope) -> None:
         self._text = text
         self._scope = scope
         self._source = re.sub(r"\s", " ", text).strip()

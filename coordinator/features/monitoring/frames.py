@@ -14,10 +14,10 @@ from itertools import repeat
 
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.features.monitoring.expression import WINDOW_S_MAX
-from coordinator.features.monitoring.registry import NAMES_BY_SCOPE, PERCENTILES, Scope
+from coordinator.features.monitoring.registry import NAMES_BY_SCOPE, PERCENTILES, MetricScope
 
 
-def pack(scope: Scope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]) -> MetricFrame:
+def pack(scope: MetricScope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]) -> MetricFrame:
     """Build a frame from values by subject name."""
     cells = array("f")
     for values in subjects.values():
@@ -25,7 +25,7 @@ def pack(scope: Scope, time_ms: int, subjects: Mapping[str, Mapping[str, float]]
     return _frame(scope, time_ms, subjects, cells)
 
 
-def average(scope: Scope, time_ms: int, frames: Iterable[MetricFrame]) -> MetricFrame:
+def average(scope: MetricScope, time_ms: int, frames: Iterable[MetricFrame]) -> MetricFrame:
     """Average frames cell by cell, ignoring missing data. A percentile takes its last value instead of the mean."""
     rows: dict[str, array[float]] = {}
     for frame in frames:
@@ -56,7 +56,7 @@ def column(frame: MetricFrame, metric: str) -> Iterable[tuple[str, float]]:
 class RecentFrames:
     """The last minutes of one scope in memory, for the window functions of expressions."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: MetricScope) -> None:
         self._scope = scope
         self._columns = {name: index for index, name in enumerate(NAMES_BY_SCOPE[scope])}
         self._subjects: dict[str, tuple[list[int], array[float]]] = {}
@@ -87,12 +87,12 @@ def _present(values: Sequence[float]) -> Sequence[float]:
     return values if math.isfinite(sum(values)) else list(filter(math.isfinite, values))
 
 
-def _frame(scope: Scope, time_ms: int, names: Iterable[str], cells: array[float]) -> MetricFrame:
+def _frame(scope: MetricScope, time_ms: int, names: Iterable[str], cells: array[float]) -> MetricFrame:
     metrics = " ".join(NAMES_BY_SCOPE[scope])
     return MetricFrame(scope=scope, time_unix_ms=time_ms, metrics=metrics, names=" ".join(names), values=bytes(cells))
 
 
-def _rows(scope: Scope, frame: MetricFrame) -> Iterator[tuple[str, array[float]]]:
+def _rows(scope: MetricScope, frame: MetricFrame) -> Iterator[tuple[str, array[float]]]:
     """Yield each subject's row in this release's column order."""
     metrics, cells = tuple(frame.metrics.split()), array("f", frame.values)
     is_current = metrics == NAMES_BY_SCOPE[scope]

@@ -20,14 +20,14 @@ from pathlib import Path
 from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.common.model.errors import BackendUnavailable, InvalidRequest
 from coordinator.features.monitoring.frames import average, column, select
-from coordinator.features.monitoring.registry import SCOPES, Scope
+from coordinator.features.monitoring.registry import SCOPES, MetricScope
 
 Points = list[tuple[int, float]]
 """(bucket start in Unix milliseconds, mean), oldest first."""
 
 RAW, MINUTE_MS, HOUR_MS, DAY_MS = 0, 60_000, 3_600_000, 86_400_000
 STEPS_MS = (RAW, MINUTE_MS, HOUR_MS)
-RETENTION_MS: dict[Scope, dict[int, int]] = {
+RETENTION_MS: dict[MetricScope, dict[int, int]] = {
     **{scope: {RAW: 2 * DAY_MS, MINUTE_MS: 30 * DAY_MS, HOUR_MS: 366 * DAY_MS} for scope in SCOPES},
     "node": {RAW: HOUR_MS, MINUTE_MS: 6 * HOUR_MS, HOUR_MS: 30 * DAY_MS},  # 1,440 frames: 230 MB for 1,000 workers.
 }
@@ -92,13 +92,13 @@ class History:
                         _downsample(database, scope, frame.time_unix_ms)
                         _store(database, scope, RAW, frame)
 
-    def restore(self, scope: Scope, step_ms: int, frames: Iterable[MetricFrame]) -> None:
+    def restore(self, scope: MetricScope, step_ms: int, frames: Iterable[MetricFrame]) -> None:
         """Store frames from another master."""
         with self.transaction() as database:
             for frame in frames:
                 _store(database, scope, step_ms, frame)
 
-    def page(self, scope: Scope, step_ms: int, after_ms: int) -> list[MetricFrame]:
+    def page(self, scope: MetricScope, step_ms: int, after_ms: int) -> list[MetricFrame]:
         """Return about `PAGE_BYTES` of stored frames, oldest first."""
         frames, size = [], 0
         with self.transaction() as database:
@@ -114,7 +114,7 @@ class History:
             return _newest(database, "cluster", RAW, 0, _END_OF_TIME_MS) or 0
 
     def query(
-        self, metric: str, scope: Scope, name: str, start_ms: int, end_ms: int, step_ms: int
+        self, metric: str, scope: MetricScope, name: str, start_ms: int, end_ms: int, step_ms: int
     ) -> dict[str, Points]:
         """Return the points of one subject, or of all if `name` is empty. Raises InvalidRequest for too many."""
         sums: defaultdict[tuple[str, int], list[float]] = defaultdict(lambda: [0.0, 0.0])
@@ -159,7 +159,7 @@ class History:
             _log.warning("cannot move the corrupt metric history: %s", error)
 
 
-def _store(database: sqlite3.Connection, scope: Scope, step_ms: int, frame: MetricFrame) -> None:
+def _store(database: sqlite3.Connection, scope: MetricScope, step_ms: int, frame: MetricFrame) -> None:
     _insert(database, scope, step_ms, frame)
     expired_ms = frame.time_unix_ms - RETENTION_MS[scope][step_ms]
     if scope in ("cluster", "pool") and step_ms in ARCHIVES:
@@ -186,7 +186,7 @@ def _prune(database: sqlite3.Connection, scope: str, step_ms: int, before_ms: in
     )
 
 
-def _downsample(database: sqlite3.Connection, scope: Scope, now_ms: int) -> None:
+def _downsample(database: sqlite3.Connection, scope: MetricScope, now_ms: int) -> None:
     """Average the newest complete bucket of each resolution. Older ones were handled by earlier calls."""
     for fine_ms, step_ms in pairwise(STEPS_MS):
         if (last_ms := _newest(database, scope, fine_ms, 0, now_ms - now_ms % step_ms)) is not None:
@@ -197,7 +197,7 @@ def _downsample(database: sqlite3.Connection, scope: Scope, now_ms: int) -> None
 
 
 def _cover(
-    database: sqlite3.Connection, metric: str, scope: Scope, start_ms: int, end_ms: int, step_ms: int
+    database: sqlite3.Connection, metric: str, scope: MetricScope, start_ms: int, end_ms: int, step_ms: int
 ) -> Iterator[tuple[MetricFrame, int]]:
     """Yield frames with their weights, at the coarsest resolution that fits the step.
 
@@ -232,7 +232,7 @@ def _read(database: sqlite3.Connection, scope: str, step_ms: int, start_ms: int,
         yield MetricFrame(scope=scope, time_unix_ms=time_ms, metrics=metrics, names=names, values=cells)
 
 
-def _newest(database: sqlite3.Connection, scope: Scope, step_ms: int, start_ms: int, end_ms: int) -> int | None:
+def _newest(database: sqlite3.Connection, scope: MetricScope, step_ms: int, start_ms: int, end_ms: int) -> int | None:
     query = f"SELECT max(time_ms) FROM frames WHERE {_RANGE}"
     time_ms: int | None = database.execute(query, (scope, step_ms, start_ms, end_ms)).fetchone()[0]
     return time_ms

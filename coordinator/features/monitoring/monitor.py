@@ -40,10 +40,10 @@ from coordinator.features.monitoring.aggregator import STALE_REPORTS, Aggregator
 from coordinator.features.monitoring.expression import Expression
 from coordinator.features.monitoring.history import DAY_MS, MINUTE_MS, STEPS_MS, History, Points
 from coordinator.features.monitoring.masters import MasterReports
-from coordinator.features.monitoring.registry import CLUSTER, SCOPES, Scope, Subject, find_metric, parse_scope
+from coordinator.features.monitoring.registry import CLUSTER, SCOPES, MetricScope, Subject, find_metric, parse_scope
 
 T = TypeVar("T")
-Gap = dict[tuple[Scope, int], int]
+Gap = dict[tuple[MetricScope, int], int]
 """The time after which frames are still to be copied, by scope and step."""
 
 HISTORY_FILE = "metrics.sqlite"
@@ -88,7 +88,7 @@ class Monitor:
         """Return a subject's current values. A metric without data is absent."""
         return self.snapshot[subject.scope].get(subject.name, {}) if self.snapshot else {}
 
-    def subjects(self, scope: Scope) -> list[Subject]:
+    def subjects(self, scope: MetricScope) -> list[Subject]:
         """Return the subjects that have values, sorted."""
         return [Subject(scope, name) for name in sorted(self.snapshot.get(scope, ()))]
 
@@ -117,7 +117,7 @@ class Monitor:
 
     # On any master
 
-    async def read(self, scope: Scope) -> dict[Subject, Mapping[str, float]]:
+    async def read(self, scope: MetricScope) -> dict[Subject, Mapping[str, float]]:
         """Return the leader's current values. Raises NoLeader."""
         if self.snapshot:
             return {subject: self.values(subject) for subject in self.subjects(scope)}
@@ -207,7 +207,7 @@ class Monitor:
             sample.disk_percent = psutil.disk_usage(str(self._directory)).percent
         return sample
 
-    def _interval_frame(self, scope: Scope) -> MetricFrame:
+    def _interval_frame(self, scope: MetricScope) -> MetricFrame:
         if scope == "node":  # Workers have already averaged over the interval.
             return frames.pack(scope, self._bucket_ms, self.snapshot[scope])
         return frames.average(scope, self._bucket_ms, (frame for frame in self._bucket if frame.scope == scope))

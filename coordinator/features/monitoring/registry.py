@@ -8,8 +8,8 @@ from typing import Literal, NamedTuple, get_args
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.histograms.buckets import PERCENTS
 
-Scope = Literal["cluster", "pool", "node", "class", "stage"]
-SCOPES: tuple[Scope, ...] = get_args(Scope)
+MetricScope = Literal["cluster", "pool", "node", "class", "stage"]
+SCOPES: tuple[MetricScope, ...] = get_args(MetricScope)
 Aggregation = Literal["mean", "sum", "max", "min", "percentile"]
 Source = Literal["system", "handler", "dispatcher", "leader"]
 
@@ -28,7 +28,7 @@ PERCENTILES = {f"{name}_p{percent}": (name, percent) for name in LATENCIES for p
 class Subject(NamedTuple):
     """What a value describes. A class is named "P0" to "P6", and a stage "PIPELINE/INDEX"."""
 
-    scope: Scope
+    scope: MetricScope
     name: str = ""
 
     def __str__(self) -> str:
@@ -48,10 +48,12 @@ class Metric(NamedTuple):
     """How the values of workers or dispatchers combine. Means of events are weighted by the number of events."""
     description: str
     source: Source
-    scopes: tuple[Scope, ...]
+    scopes: tuple[MetricScope, ...]
 
 
-def _define(source: Source, scopes: tuple[Scope, ...], *rows: tuple[str, str, Aggregation, str]) -> dict[str, Metric]:
+def _define(
+    source: Source, scopes: tuple[MetricScope, ...], *rows: tuple[str, str, Aggregation, str]
+) -> dict[str, Metric]:
     return {row[0]: Metric(*row, source, ("cluster", *scopes)) for row in rows}
 
 
@@ -145,7 +147,7 @@ METRICS: dict[str, Metric] = {
         ("stalled_time", "ms", "max", "How long a handler has had overdue tasks without starting one."),
         ("handler_error_rate", "%", "max", "The highest error_rate of a handler with five failures in a minute, or 0."),
         ("sla_time", "ms", "min", "The shortest SLA among the classes that had tasks in the last minute."),
-        ("dead_letters", "", "sum", "Failed tasks that are kept for replay."),
+        ("dead_letters", "", "sum", "Failed tasks that are kept to be redriven."),
         ("residents_awake", "", "sum", "Resident programs that have an instance. They hold no slot."),
         ("residents_waiting", "", "sum", "Resident programs that wait for an instance with enough memory."),
         ("resident_instances", "", "sum", "Instances that the memory of awake and waiting residents would fill."),
@@ -195,7 +197,7 @@ METRICS: dict[str, Metric] = {
 NAMES_BY_SCOPE = {scope: tuple(name for name, each in METRICS.items() if scope in each.scopes) for scope in SCOPES}
 
 
-def find_metric(name: str, scope: Scope | None = None) -> Metric:
+def find_metric(name: str, scope: MetricScope | None = None) -> Metric:
     """Return a metric's definition. Raises InvalidRequest if it is unknown or does not exist in `scope`."""
     if (metric := METRICS.get(name)) is None:
         similar = difflib.get_close_matches(name[:100], METRICS, n=1)
@@ -206,7 +208,7 @@ def find_metric(name: str, scope: Scope | None = None) -> Metric:
     return metric
 
 
-def parse_scope(text: str) -> Scope:
+def parse_scope(text: str) -> MetricScope:
     """Validate a scope. Raises InvalidRequest."""
     for scope in SCOPES:
         if scope == text:
@@ -214,6 +216,6 @@ def parse_scope(text: str) -> Scope:
     raise InvalidRequest(f"unknown scope {text[:100]!r}; use one of {', '.join(SCOPES)}")
 
 
-def prometheus_name(name: str, scope: Scope) -> str:
+def prometheus_name(name: str, scope: MetricScope) -> str:
     """Return the gauge that the leader exports. Except for the cluster, it has one label, named like the scope."""
     return f"coordinator_{scope}_{name}"

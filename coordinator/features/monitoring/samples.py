@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 from coordinator.api.v1.metrics_pb2 import MetricSample
 from coordinator.common.model.keys import key_hash
-from coordinator.features.monitoring.registry import METRICS, RATE_PERIODS_S, Scope, Subject
+from coordinator.features.monitoring.registry import METRICS, RATE_PERIODS_S, MetricScope, Subject
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -63,7 +63,7 @@ class Sample:
         )
 
     @classmethod
-    def from_proto(cls, message: MetricSample, scope: Scope) -> Sample:
+    def from_proto(cls, message: MetricSample, scope: MetricScope) -> Sample:
         """Decode a sample, dropping unknown metrics and non-finite values."""
         pairs = zip(_known_names(message.metrics, scope), message.values[:], strict=False)
         counts, notes = message.counts, message.notes
@@ -80,7 +80,7 @@ def clean_note(text: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def _known_names(names: str, scope: Scope) -> tuple[str, ...]:
+def _known_names(names: str, scope: MetricScope) -> tuple[str, ...]:
     return tuple(each.name if each and scope in each.scopes else "" for each in map(METRICS.get, names.split()))
 
 

@@ -21,7 +21,7 @@ from coordinator.features.monitoring.registry import (
     METRICS,
     NAMES_BY_SCOPE,
     PERCENTILES,
-    Scope,
+    MetricScope,
     Subject,
     find_metric,
     parse_scope,
@@ -30,7 +30,7 @@ from coordinator.features.monitoring.registry import (
 
 DEFAULT_POINTS = 360
 STEP_S_MAX = 366 * 86_400
-SUBJECTS_PER_TURN = 100
+SUBJECTS_PER_SLICE = 100
 """Encoding yields to the Raft loop after this many subjects."""
 
 
@@ -49,7 +49,7 @@ class MetricsService(metrics_pb2_grpc.MetricsServiceServicer):
         response = metrics_pb2.GetMetricsResponse()
         for count, (subject, values) in enumerate(subjects.items(), 1):
             response.subjects[subject.name].values.update(values)
-            if count % SUBJECTS_PER_TURN == 0:
+            if count % SUBJECTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         return response
 
@@ -151,7 +151,7 @@ def _step_ms(step_s: float) -> int:
 
 
 def _read_usage(
-    history: History, scope: Scope, metrics: Iterable[str], now_ms: int
+    history: History, scope: MetricScope, metrics: Iterable[str], now_ms: int
 ) -> defaultdict[str, dict[str, dict[int, float]]]:
     """Return the last day's values by subject name, metric and minute."""
     usage: defaultdict[str, dict[str, dict[int, float]]] = defaultdict(lambda: defaultdict(dict))
@@ -174,7 +174,7 @@ async def render_exposition(master: Master) -> str:
             if lines := [f"{gauge}{labels} {values[name]:.10g}\n" for labels, values in rows if name in values]:
                 unit = f" Unit: {metric.unit}." if metric.unit else ""
                 families.append(f"# HELP {gauge} {metric.description}{unit}\n# TYPE {gauge} gauge\n{''.join(lines)}")
-            if len(rows) >= SUBJECTS_PER_TURN:
+            if len(rows) >= SUBJECTS_PER_SLICE:
                 await asyncio.sleep(0)
     return "".join(families)
 

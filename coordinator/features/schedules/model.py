@@ -156,7 +156,7 @@ def _compile_loop(cron: str, zone: str) -> tuple[parser.Schedule, int]:
 
 
 @dataclass(frozen=True)
-class Run:
+class RunSummary:
     """A run of a schedule. `task_id` is empty if its task was refused."""
 
     task_id: str
@@ -193,7 +193,7 @@ class Schedule:
     timezone: str
     priority: str
     next_run_unix_ms: int | None
-    last_run: Run | None
+    last_run: RunSummary | None
     last_error: str
     last_error_unix_ms: int | None
 
@@ -215,7 +215,7 @@ class Schedule:
             timezone=timing.timezone,
             priority=CLASSES[definition.priority].name if definition.priority else "",
             next_run_unix_ms=None if status.is_paused else status.next_unix_ms or None,
-            last_run=Run.from_proto(status.last_run) if status.HasField("last_run") else None,
+            last_run=RunSummary.from_proto(status.last_run) if status.HasField("last_run") else None,
             last_error=status.last_error,
             last_error_unix_ms=status.last_error_unix_ms or None,
         )

@@ -140,7 +140,7 @@ def claim(user: str, rows: Rows, task_id: str, now_ms: int) -> None:
     status.next_unix_ms = 0 if status.timing.at_unix_ms else time_after(user, rows.name, status.timing, now_ms)
 
 
-def claim_replay(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> None:
+def claim_redrive(status: ScheduleStatus, task: task_pb2.Task, now_ms: int) -> None:
     """Make a dead or expired run the open one. It keeps the last run's digest, so a one-time schedule stays spent."""
     run = status.last_run
     if run.task_id != task.id:

@@ -13,7 +13,7 @@ ENTRY_PREFIX = "ctx.submit "
 ENTRY_CHARS_MAX = 16 << 10
 
 
-class Entry(Protocol):
+class JournalEntryLike(Protocol):
     """A journal entry, as stored or as the SDK sees it."""
 
     @property
@@ -33,7 +33,7 @@ class Child(NamedTuple):
     is_detached: bool
 
     @classmethod
-    def of(cls, entry: Entry) -> Self | None:
+    def of(cls, entry: JournalEntryLike) -> Self | None:
         """Return the child that an entry records, or None. Validates it, because instances are not trusted."""
         if not entry.name.startswith(ENTRY_PREFIX) or len(entry.value) > ENTRY_CHARS_MAX:
             return None

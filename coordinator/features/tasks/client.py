@@ -503,7 +503,7 @@ class AsyncQueuesClient(Namespace):
                     tasks[index] = replace(task, error=(await self._router.get(task.id)).error)
         return replace(page, tasks=tasks)
 
-    async def replay(
+    async def redrive(
         self,
         ids: Sequence[str] = (),
         *,
@@ -524,7 +524,7 @@ class AsyncQueuesClient(Namespace):
             paused: Make `all` select paused tasks instead.
 
         Raises:
-            Refused: A task is a run of a schedule that has an unfinished run. The other tasks were replayed.
+            Refused: A task is a run of a schedule that has an unfinished run. The other tasks were redriven.
         """
         request = task_pb2.ResolveDeadLettersRequest(
             ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired, paused=paused
@@ -551,7 +551,7 @@ class QueuesClient(BlockingNamespace[AsyncQueuesClient]):
 
     list = blocking(AsyncQueuesClient.list)
     dead = blocking(AsyncQueuesClient.dead)
-    replay = blocking(AsyncQueuesClient.replay)
+    redrive = blocking(AsyncQueuesClient.redrive)
     drop = blocking(AsyncQueuesClient.drop)
 
 

@@ -56,7 +56,7 @@ FINAL_STATES = frozenset(
         task_pb2.TASK_STATE_FORWARDED,
     }
 )
-REPLAYABLE_STATES = frozenset({task_pb2.TASK_STATE_FAILED, task_pb2.TASK_STATE_EXPIRED})
+REDRIVABLE_STATES = frozenset({task_pb2.TASK_STATE_FAILED, task_pb2.TASK_STATE_EXPIRED})
 
 
 RETRIED_OUTCOMES = frozenset(

@@ -405,7 +405,7 @@ class TaskRouter:
         return task_pb2.ListResidentsResponse(residents=[found[key] for key in keys], next=after, silent_shards=silent)
 
     async def resolve_dead_letters(self, request: task_pb2.ResolveDeadLettersRequest) -> int:
-        """Replay or drop dead letters, and return how many.
+        """Redrive or drop dead letters, and return how many.
 
         Raises:
             TaskNotFound: An id is unknown.

@@ -17,7 +17,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
 from coordinator.common.config.settings import ClusterConfig, MasterSettings
-from coordinator.common.model import NEVER_MS, Clock, WallMs
+from coordinator.common.model import UNSET_MS, Clock, WallMs
 from coordinator.common.model.errors import (
     CoordinatorError,
     DefiniteError,
@@ -94,8 +94,8 @@ class MasterContext:
 
     @property
     def certificate_expires_ms(self) -> WallMs:
-        """When this master's certificate expires; NEVER_MS without TLS."""
-        return self.credentials.expires_ms if self.credentials else NEVER_MS
+        """When this master's certificate expires; UNSET_MS without TLS."""
+        return self.credentials.expires_ms if self.credentials else UNSET_MS
 
     @property
     def is_learner(self) -> bool:

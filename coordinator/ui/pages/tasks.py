@@ -38,11 +38,11 @@ async def _tasks(view: View) -> Context:
     )
     errors = {}
     if view.user.may("TaskService/GetTask"):  # An error can quote a payload.
-        letters = [context["dead"]]
+        pages = [context["dead"]]
         if context["tasks"] and any(task.state == "failed" for task in context["tasks"].tasks):
             period = {"since_ms": since_ms, "until_ms": until_ms}
-            letters.append(await view.read(cluster.queues.dead, limit=TASKS_READ, interval_s=SLOW_REFRESH_S, **period))
-        errors = {task.id: task.error for page in letters if page for task in page.tasks}
+            pages.append(await view.read(cluster.queues.dead, limit=TASKS_READ, interval_s=SLOW_REFRESH_S, **period))
+        errors = {task.id: task.error for page in pages if page for task in page.tasks}
     return context | {"used_queues": list(filter(_is_used, context["queues"] or ())), "errors": errors}
 
 
@@ -88,9 +88,9 @@ async def _signal(view: View) -> Done:
     return Done(f"Sent signal {name}.")
 
 
-async def _replay(view: View) -> Done:
-    if not await view.cluster.queues.replay([view.text("id")]):
-        raise Refused(RefusalReason.PRECONDITION, "the task is not a dead letter; it may have been replayed already")
+async def _redrive(view: View) -> Done:
+    if not await view.cluster.queues.redrive([view.text("id")]):
+        raise Refused(RefusalReason.PRECONDITION, "the task is not a dead letter; it may have been redriven already")
     return Done("Task queued again.")
 
 
@@ -102,5 +102,5 @@ ACTIONS = [
     Action("submit", SUBMIT, _submit),
     Action("cancel", "TaskService/CancelTask", _cancel),
     Action("signal", "TaskService/SignalTask", _signal),
-    Action("replay", "TaskService/ResolveDeadLetters", _replay),
+    Action("redrive", "TaskService/ResolveDeadLetters", _redrive),
 ]

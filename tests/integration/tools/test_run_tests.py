@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tools.dev.environment import ROOT
-from tools.dev.run_tests import Step, run_steps
+from tools.dev.run_tests import NamedCommand, run_steps
 
 
 def collect(*options: str, seed: str = "") -> list[str]:
@@ -28,15 +28,15 @@ def test_every_seed_is_in_a_tier() -> None:
 
 
 @pytest.mark.full
-def test_any_seed_can_be_replayed_in_the_default_tier() -> None:
+def test_any_seed_can_be_reproduced_in_the_default_tier() -> None:
     assert collect(seed="4711") == ["4711"]
 
 
 def test_a_failure_in_the_background_is_reported_with_its_output(capfd: pytest.CaptureFixture[str]) -> None:
     """Every step runs, also after a failure, and the output of one step stays together."""
 
-    def step(name: str, status: int) -> Step:
-        return Step(name, [sys.executable, "-Sc", f"print('{name} ran'); raise SystemExit({status})"])
+    def step(name: str, status: int) -> NamedCommand:
+        return NamedCommand(name, [sys.executable, "-Sc", f"print('{name} ran'); raise SystemExit({status})"])
 
     assert run_steps([step("a", 1), step("b", 0)], beside=[step("c", 0), step("d", 1)]) == ["a", "d"]
     assert re.findall(r"== (\w) =+\n\1 ran\n-- \1: ", capfd.readouterr().out) == list("abcd")

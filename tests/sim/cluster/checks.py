@@ -83,7 +83,7 @@ class Checks:
         """Check records that a store or its write buffer applies."""
         for record in records:
             if record in self._rolled_back:
-                continue  # A replaced primary may still flush or replay what it applied before.
+                continue  # A replaced primary may still flush or reapply what it applied before.
             known = self.committed.get((shard_id, record.sequence))
             if known is None:
                 effects = replication_pb2.Effects.FromString(record.payload)

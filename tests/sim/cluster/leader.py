@@ -211,7 +211,7 @@ class Leader:
         if self._events:
             self._schedule_drain()
 
-    def _take_step(self, step: interface.Step) -> None:
+    def _take_step(self, step: interface.Reaction) -> None:
         for action in step.actions:
             self._carry_out(action)
         if step.next_wake == self._wake_at:

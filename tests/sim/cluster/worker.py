@@ -1,7 +1,7 @@
 """A simulated worker machine: a drifting clock, a disk, and a process (agent.py) that can pause, stop and crash.
 
 Each process has a virtual event loop. A thread's job runs as one step after a random delay, and the loop learns its
-result later still. A crash may come between any two turns of the loop, or interrupt a job at a sync.
+result later still. A crash may come between any two ticks of the loop, or interrupt a job at a sync.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from worker_agent.data.storage.files import store_path
 if TYPE_CHECKING:
     from tests.sim.cluster.world import WorkerSide
 
-TURN_S_MAX = 0.000_05
+TICK_S_MAX = 0.000_05
 JOB_S_MIN = 0.000_2
 
 
@@ -55,7 +55,7 @@ class Worker:
         self._rng = rng
         self._rate = 1.0 + rng.uniform(-world.plan.drift, world.plan.drift)
         self._offset_s = rng.uniform(10, 1_000)
-        self._has_turn_waiting = False
+        self._has_tick_waiting = False
         self._jobs: dict[asyncio.Future[Any], Callable[[], object]] = {}
         """Thread jobs that have not run yet."""
         self._busy_until_s: dict[object, float] = {}
@@ -84,14 +84,14 @@ class Worker:
 
     # Event loop host
 
-    def turn_later(self) -> None:
-        self._cluster.after(TURN_S_MAX * self._rng.random(), partial(self._turn, self._loop))
+    def tick_later(self) -> None:
+        self._cluster.after(TICK_S_MAX * self._rng.random(), partial(self._tick, self._loop))
 
-    def _turn(self, loop: SimLoop) -> None:
+    def _tick(self, loop: SimLoop) -> None:
         if self.is_paused:
-            self._has_turn_waiting = True
+            self._has_tick_waiting = True
         elif not loop.is_dead:
-            self._run(loop.run_turn)
+            self._run(loop.run_tick)
 
     def _run(self, code: Callable[[], object]) -> object:
         self.world.running = self
@@ -155,7 +155,7 @@ class Worker:
         self.is_paused = self.is_stopping = False
         self._loop = SimLoop(self, self._cluster.network)
         self._loop.create_task(self._main(self._loop))
-        self._turn(self._loop)
+        self._tick(self._loop)
 
     async def _main(self, loop: SimLoop) -> None:
         self._agent = Agent(self, random.Random(self._rng.random()))
@@ -176,9 +176,9 @@ class Worker:
     def resume(self) -> None:
         """End a pause."""
         self.is_paused = False
-        if self._has_turn_waiting:
-            self._has_turn_waiting = False
-            self.turn_later()
+        if self._has_tick_waiting:
+            self._has_tick_waiting = False
+            self.tick_later()
 
     @property
     def is_writing(self) -> bool:

@@ -48,7 +48,7 @@ from tests.sim.raft.world import LIVE_S_MAX, _simulated
 from tests.sim.replica import world as replica_world
 from tests.sim.replica.clients import Ledger
 from tests.sim.replica.store import KEY
-from tests.sim.seeds import SeedFailed, replay
+from tests.sim.seeds import SeedFailed, reproduce
 from worker_agent.data.replication.core import Protections
 from worker_agent.data.storage.interface import Reader
 from worker_agent.session.interface import SessionTimeouts
@@ -362,7 +362,7 @@ def _rows(reader: Reader) -> tuple[object, ...]:
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
+    """Run one seed. Raise SeedFailed with the event log and the reproduction command on failure."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:
@@ -374,6 +374,6 @@ def run_seed(seed: int, plan: Plan | None = None, protections: Protections | Non
             f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: {error}\n"
             + "\n".join(event_log)
             + f"\n{plan}\n"
-            + replay(seed, "tests/sim/test_cluster_seeds.py")
+            + reproduce(seed, "tests/sim/test_cluster_seeds.py")
         ) from error
     return world

@@ -141,7 +141,7 @@ class World:
         if control is self.control:
             self._carry_out(control, control.on_advance(self.now, self.wall))
 
-    def _carry_out(self, control: LeaderControl, step: interface.Step) -> None:
+    def _carry_out(self, control: LeaderControl, step: interface.Reaction) -> None:
         for action in step.actions:
             self._act(control, action)
         self._wakes += 1

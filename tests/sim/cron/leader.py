@@ -57,7 +57,7 @@ class JobOwners:
         self._proposals = Proposals("jobs", tokens)
         self._is_due = True
 
-    def on_event(self, now: Monotonic, event: interface.Event) -> interface.Step:
+    def on_event(self, now: Monotonic, event: interface.Event) -> interface.Reaction:
         """Handle an event."""
         match event:
             case interface.Applied(state, changes):
@@ -71,19 +71,19 @@ class JobOwners:
                 pass
         return self.on_advance(now)
 
-    def on_advance(self, now: Monotonic) -> interface.Step:
+    def on_advance(self, now: Monotonic) -> interface.Reaction:
         """Propose new assignments if they are due."""
         if not self._is_due or not self._proposals.is_free(now, self._state.index, "all"):
-            return interface.Step((), self._proposals.next_free(now) if self._is_due else None)
+            return interface.Reaction((), self._proposals.next_free(now) if self._is_due else None)
         self._is_due = False
         wanted = [
             command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
             for job_id, owner, backups in place_jobs(self._planner, self._state)
         ]
         if not wanted:
-            return interface.Step()
+            return interface.Reaction()
         command = command_pb2.Command(assign_jobs=command_pb2.AssignJobs(assignments=wanted))
-        return interface.Step(self._proposals.propose(now, self._state.index, "all", command))
+        return interface.Reaction(self._proposals.propose(now, self._state.index, "all", command))
 
     @staticmethod
     def _matters(change: object) -> bool:

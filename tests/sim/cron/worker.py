@@ -254,7 +254,7 @@ class Process:
             return False
         return not self.worker.unacked
 
-    def _step(self, step: interface.Step) -> None:
+    def _step(self, step: interface.SessionOutput) -> None:
         for action in step.actions:
             if not self.is_alive:
                 return

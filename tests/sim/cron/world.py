@@ -34,7 +34,7 @@ from tests.sim.cron.net import Network
 from tests.sim.cron.oracle import Oracle
 from tests.sim.cron.time import Time
 from tests.sim.cron.worker import FINAL, Promises, Token, Worker
-from tests.sim.seeds import SeedFailed, replay
+from tests.sim.seeds import SeedFailed, reproduce
 
 FREEZE_EVERY_S = 3.0
 TRACE_LINES = 400
@@ -296,7 +296,7 @@ def failing_as_seed(world: World) -> Iterator[None]:
     except AssertionError as error:
         event_log = "\n".join(world.trace)
         raise SeedFailed(
-            f"seed {world.seed}: {error}\n{event_log}\n{replay(world.seed, 'tests/sim/test_cron_seeds.py')}"
+            f"seed {world.seed}: {error}\n{event_log}\n{reproduce(world.seed, 'tests/sim/test_cron_seeds.py')}"
         ) from error
 
 

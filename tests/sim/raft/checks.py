@@ -10,7 +10,7 @@ After each callback on a master:
 
 After each start: every entry that was durable and is committed is still present.
 
-At the end: all states are valid and equal to a replay of the committed entries. Every acknowledged request was applied
+At the end: all states are valid and equal the result of the committed entries. Every acknowledged request was applied
 exactly once, and no denied request was applied. The history is linearizable.
 """
 
@@ -153,7 +153,7 @@ class Checks:
                 raise Violation(f"{master.id} lost entry {index} of term {term}, durable and committed, by a restart")
 
     def state_of_log(self) -> tuple[State, Counter[str]]:
-        """Replay the committed entries. Return the state, and how often each request id was applied."""
+        """Apply the committed entries. Return the state, and how often each request id was applied."""
         state, applied = State(), Counter[str]()
         # Every log starts with the same entry 1.
         for index in range(2, self._last_committed + 1):

@@ -1,8 +1,8 @@
 """A simulated master: a clock, a disk, and successive processes that each run a real RaftNode on their own event loop.
 
-A master's code runs only in turns of its loop (event_loop.py). During a turn, PySyncObj reads this master's clock.
-There are no turns while the master is paused or blocked on a sync, and incoming events wait. A process (a "life") can
-be ended from outside, at a disk operation, or between any two callbacks of a turn.
+A master's code runs only in ticks of its loop (event_loop.py). During a tick, PySyncObj reads this master's clock.
+There are no ticks while the master is paused or blocked on a sync, and incoming events wait. A process (a "life") can
+be ended from outside, at a disk operation, or between any two callbacks of a tick.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ Answer = Callable[[command_pb2.CommandResult | None, CoordinatorError | None], N
 Read = Callable[[State | None, CoordinatorError | None], None]
 """Receives the outcome of a linearizable read."""
 
-TURN_S_MAX = 0.000_5
-"""Maximum scheduling delay of a turn."""
+TICK_S_MAX = 0.000_5
+"""Maximum scheduling delay of a tick."""
 THREAD_S_MAX = 0.1
 """Maximum duration of a thread's job."""
 
@@ -118,7 +118,7 @@ class Master:
         self._is_known = False
         """Whether the checks have seen this process start."""
         self._busy_until_s = 0.0
-        self._has_turn_waiting = False
+        self._has_tick_waiting = False
 
     # Inspection
 
@@ -225,22 +225,22 @@ class Master:
         """Run a coroutine on the master's loop."""
         self.loop.create_task(work)
 
-    def turn_later(self) -> None:
-        loop, soon_s = self.loop, self.rng.uniform(0.0, TURN_S_MAX)
-        self.world.at(self.time_s() + soon_s, lambda: self._turn(loop))
+    def tick_later(self) -> None:
+        loop, soon_s = self.loop, self.rng.uniform(0.0, TICK_S_MAX)
+        self.world.at(self.time_s() + soon_s, lambda: self._tick(loop))
 
-    def _turn(self, loop: SimLoop) -> None:
+    def _tick(self, loop: SimLoop) -> None:
         if loop.is_dead:
             return
         if self.is_paused:
-            self._has_turn_waiting = True
+            self._has_tick_waiting = True
             return
         if self.is_busy:
-            self.world.at(self._busy_until_s, lambda: self._turn(loop))
+            self.world.at(self._busy_until_s, lambda: self._tick(loop))
             return
         self.world.running = self
         try:
-            loop.run_turn()
+            loop.run_tick()
         except Ended:
             self.end(is_power_cut=self.fuse_is_power and not self._ending, why=self._ending or "in the middle of it")
         finally:
@@ -310,7 +310,7 @@ class Master:
         self.loop = SimLoop(self, self.world.network)
         self.node = self._make_node()
         self.loop.create_task(self._run(self.node), name=f"start {self.id}")
-        self._turn(self.loop)
+        self._tick(self.loop)
 
     def _make_node(self) -> RaftNode:
         world = self.world
@@ -372,7 +372,7 @@ class Master:
         self.lives += 1
         self.loop.die()
         self.node = None
-        self.is_paused = self.is_stopping = self._is_known = self._has_turn_waiting = False
+        self.is_paused = self.is_stopping = self._is_known = self._has_tick_waiting = False
         self._ending = ""
         self.is_powered = not is_power_cut
         self._busy_until_s = 0.0
@@ -397,9 +397,9 @@ class Master:
             self.is_paused = False
             if self.world.clocks_stop_in_pauses:
                 self.clock_offset_s -= self.rate * (self.time_s() - self._paused_at_s)
-            if self._has_turn_waiting:
-                self._has_turn_waiting = False
-                self.turn_later()
+            if self._has_tick_waiting:
+                self._has_tick_waiting = False
+                self.tick_later()
 
     # Client and operator requests. The master must be running.
 

@@ -44,7 +44,7 @@ from tests.sim.raft.faults import Faults, Plan
 from tests.sim.raft.master import Master
 from tests.sim.raft.net import Listener, Network
 from tests.sim.raft.operator import Operator
-from tests.sim.seeds import SeedFailed, replay
+from tests.sim.seeds import SeedFailed, reproduce
 
 LIVE_S_MAX = 3.0
 """Time limit after the last fault for electing a leader and committing a write."""
@@ -297,7 +297,7 @@ def _simulated(world: World) -> Iterator[None]:
 def run_seed(
     seed: int, plan: Plan | None = None, mutation: Mutation | None = None, world_type: type[World] = World
 ) -> World:
-    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
+    """Run one seed. Raise SeedFailed with the event log and the reproduction command on failure."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:
@@ -308,6 +308,6 @@ def run_seed(
         event_log = "\n".join(world.trace) if world is not None else ""
         raise SeedFailed(
             f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: "
-            f"{error}\n{event_log}\n{plan}\n" + replay(seed, world_type.test_file)
+            f"{error}\n{event_log}\n{plan}\n" + reproduce(seed, world_type.test_file)
         ) from error
     return world

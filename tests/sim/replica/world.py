@@ -25,7 +25,7 @@ from tests.sim.replica.master import Config, Master, Move
 from tests.sim.replica.net import Net
 from tests.sim.replica.store import request_of
 from tests.sim.replica.worker import Hosted, Worker
-from tests.sim.seeds import SeedFailed, replay
+from tests.sim.seeds import SeedFailed, reproduce
 from worker_agent.data.replication.core import Protections
 from worker_agent.data.replication.interface import ReportReplica
 from worker_agent.data.storage.interface import LogRecord
@@ -251,7 +251,7 @@ class World:
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
+    """Run one seed. Raise SeedFailed with the event log and the reproduction command on failure."""
     plan = plan or Plan.of_seed(seed)
     world = World(seed, plan, protections or Protections())
     try:
@@ -260,6 +260,6 @@ def run_seed(seed: int, plan: Plan | None = None, protections: Protections | Non
         event_log = "\n".join(world.trace)
         raise SeedFailed(
             f"seed {seed} at {world.now_s:.4f} s: {type(error).__name__}: {error}\n{event_log}\n{plan}\n"
-            + replay(seed, "tests/sim/test_replica_seeds.py")
+            + reproduce(seed, "tests/sim/test_replica_seeds.py")
         ) from error
     return world

@@ -1,4 +1,4 @@
-"""An instance: the real `Holder`, its streams, and scripted handlers on the real `OwnerLink` and `Pause`."""
+"""An instance: the real `Holder`, its streams, and scripted handlers on the real `OwnerLink` and `Waiter`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from worker_agent.runtime.requests import (
 from worker_agent.tasks.dispatcher.instances import Instance as Peer
 from worker_agent.tasks.executor.holder import CHECK_S, Held, Holder, Listener
 from worker_agent.tasks.executor.link import OwnerLink
-from worker_agent.tasks.executor.pause import Pause
+from worker_agent.tasks.executor.waiting import Waiter
 
 if TYPE_CHECKING:
     from tests.sim.tasks.world import World
@@ -126,7 +126,7 @@ class Handler:
         self._world, self._oracle, self._id = instance.world, instance.world.oracle, held.assignment.task_id
         self._script = instance.world.scripts.of(held.assignment.arguments)
         self.link = OwnerLink(self._holder, held, instance, self._on_notice, lambda _: self._stop(_Ended("LOST")))
-        self._pause = Pause(instance, self._on_pause)
+        self._waiter = Waiter(instance, self._on_wait_change)
         self._journal: dict[str, str] = {}
         self._changes = Changes()
         self._taken: list[str] = []
@@ -138,7 +138,7 @@ class Handler:
         self._on_notice(held.assignment.notice)
 
     def _on_notice(self, notice: dispatch_pb2.AttemptNotice) -> None:
-        self._pause.notify(notice)
+        self._waiter.notify(notice)
         if notice.is_cancelled:
             self._stop(_Ended("CANCELLED"))
         elif notice.HasField("interruption") and notice.interruption.message_id not in self._taken:
@@ -148,11 +148,11 @@ class Handler:
         self._end = self._end or end
         self._playing.cancel()
 
-    def _on_pause(self) -> None:
+    def _on_wait_change(self) -> None:
         if not self._end and not self._playing.done() and not self._instance.loop.is_dead:
-            idle_ms = self._instance.wall_ms() if self._pause.is_idle else 0
+            idle_ms = self._instance.wall_ms() if self._waiter.is_idle else 0
             self._holder.set_has_slot(self._held, not idle_ms)
-            self._holder.report(self._held, AttemptReport(idle_since_unix_ms=idle_ms, wait=self._pause.current_wait()))
+            self._holder.report(self._held, AttemptReport(idle_since_unix_ms=idle_ms, wait=self._waiter.current_wait()))
 
     def _report(self, playing: asyncio.Task[AttemptWrite]) -> None:
         write = AttemptWrite(result=self._end.result) if self._end else playing.result()
@@ -199,13 +199,13 @@ class Handler:
             self._journal[key], self._changes = entry.value, Changes()
             self._oracle.acked.add((self._id, key))
             self.link.forget_reads(has_committed=True)
-            self._pause.note_commit()
+            self._waiter.note_commit()
         return int(self._journal[key])
 
     async def _wait(self, activity: Activity, until_ms: int, signals: list[str], children: list[str]) -> list[Signal]:
         stay_s = self._world.rng.choice((0, 0.2, 5, 5))
-        if (wakeup := await self._pause.wait(Wait(activity, until_ms, signals, children), stay_s)).must_suspend:
-            raise _Ended("SUSPENDED", wait=self._pause.condition)
+        if (wakeup := await self._waiter.wait(Wait(activity, until_ms, signals, children), stay_s)).must_suspend:
+            raise _Ended("SUSPENDED", wait=self._waiter.condition)
         return wakeup.signals
 
     def _append(self, mark: str) -> None:
@@ -265,7 +265,7 @@ class Handler:
     async def _listen(self, key: str, number: int | None) -> None:
         until_ms = await self._commit(key, PATIENCE_MS / 1000)
         while key not in self._journal:
-            self.link.drop_signals(self._pause.drop_signals(list(self._journal.values())))
+            self.link.drop_signals(self._waiter.drop_signals(list(self._journal.values())))
             if not (signals := await self._wait("committed", until_ms, ["go"], [])):
                 assert self._script.is_fragile, f"{self._id} waited in vain for a signal or its cancellation"
                 await self._record(key)

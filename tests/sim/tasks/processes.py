@@ -110,14 +110,14 @@ class Process:
     def monotonic_s(self) -> float:
         return self.kernel.now_s
 
-    def turn_later(self) -> None:
-        self.kernel.after(0, self._turn)
+    def tick_later(self) -> None:
+        self.kernel.after(0, self._tick)
 
-    def _turn(self) -> None:
+    def _tick(self) -> None:
         if self.kernel.now_s < self.frozen_until_s:
-            self.kernel.at(self.frozen_until_s, self._turn)
+            self.kernel.at(self.frozen_until_s, self._tick)
         else:
-            self.loop.run_turn()
+            self.loop.run_tick()
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
         self.kernel.after(seconds, action)

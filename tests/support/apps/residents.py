@@ -154,7 +154,7 @@ async def tell_slowly(ctx: Context, delay_s: float) -> dict[str, Any]:
 async def tell_and_cancel(ctx: Context, text: str) -> None:
     """Cancel a new turn just as its result is being written, store that, and fail."""
     journal, turn = ctx._replay.journal, asyncio.create_task(notes.turn(ctx, relay, {"say": text}))
-    last_number, is_first = journal.last_number, not journal.unclaimed
+    last_number, is_first = journal.last_number, not journal.unmatched
     while is_first and journal.last_number == last_number and not turn.done():  # noqa: ASYNC110
         await asyncio.sleep(0)
     if is_first and turn.cancel():

@@ -42,7 +42,7 @@ class ControlDriver:
         self.now = Monotonic(self.now + seconds)
         return self._keep(self.controller.on_advance(self.now, self.wall))
 
-    def _keep(self, step: interface.Step) -> list[interface.Action]:
+    def _keep(self, step: interface.Reaction) -> list[interface.Action]:
         self.next_wake = step.next_wake
         return list(step.actions)
 

@@ -19,10 +19,10 @@ from coordinator.core.control.interface import (
     LaunchReported,
     ProposalEnded,
     Propose,
+    Reaction,
     SendToNode,
     SessionClosed,
     SessionOpened,
-    Step,
     Tokens,
 )
 from coordinator.core.control.timers import Batcher
@@ -162,7 +162,7 @@ class CronHarness:
         self.state = transition.state
         self.feed(Applied(transition.state, transition.changes))
 
-    def _do(self, step: Step) -> None:
+    def _do(self, step: Reaction) -> None:
         self.wake = step.next_wake
         for action in step.actions:
             self._act(action)

@@ -180,7 +180,7 @@ class Worker:
 
     def commit(self) -> bool:
         """End a turn and make it durable. Return whether anything has happened."""
-        self._batches += self.node.end_turn()
+        self._batches += self.node.end_tick()
         batches, self._batches = ([], self._batches) if self.is_stalled else (self._batches, [])
         for batch in batches:
             if batch.rows:

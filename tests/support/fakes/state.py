@@ -20,7 +20,7 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from tests.support.waiting import WAIT_S
 from worker_agent.data.state.interface import Elsewhere, Endpoint, HostedShard
 from worker_agent.data.state.operations import NO_HINT, Started
-from worker_agent.data.state.routing import Scope, ShardHint
+from worker_agent.data.state.routing import Routing, ShardHint
 from worker_agent.data.state.service import StateService
 from worker_agent.data.storage.interface import Reader, StateItem, UserSize
 
@@ -219,7 +219,7 @@ class LocalState:
 
     async def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Any:
         """Serve a request as the state client would."""
-        scope = Scope(asyncio.get_running_loop().time() + WAIT_S)
+        scope = Routing(asyncio.get_running_loop().time() + WAIT_S)
         if isinstance(request, state_pb2.ReadRequest):
             return await self.core.read(request, scope)
         if isinstance(request, state_pb2.ScanRequest):

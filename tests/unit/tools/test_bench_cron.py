@@ -8,7 +8,7 @@ import pytest
 
 from tools.benchmarks.cron.runs import (
     NS_PER_S,
-    Run,
+    JobStart,
     account,
     first_after_s,
     most_per_s,
@@ -21,10 +21,10 @@ from tools.benchmarks.cron.runs import (
 MS = 1_000_000
 
 
-def run(second: float, late_ms: float, job: str = "a") -> Run:
+def run(second: float, late_ms: float, job: str = "a") -> JobStart:
     """Build a run that was due at `second` and started `late_ms` late."""
     due_ns = round(second * NS_PER_S)
-    return Run(job, due_ns, due_ns + round(late_ms * MS))
+    return JobStart(job, due_ns, due_ns + round(late_ms * MS))
 
 
 def test_every_second_of_the_window_counts_once() -> None:
@@ -66,7 +66,7 @@ def test_failover_time_ignores_launches_committed_before_the_kill() -> None:
 
 def test_each_sink_format_is_parsed() -> None:
     """Each sink format is parsed: token and start (ours), due and start (APScheduler), sent and start (Celery)."""
-    assert parse_ours("a/5000/2 5100000000\n", {"a": 7 * MS}) == [Run("a", 5_007 * MS, 5_100 * MS)]
-    assert parse_timed("a 5 7\n") == [Run("a", 5, 7)]
+    assert parse_ours("a/5000/2 5100000000\n", {"a": 7 * MS}) == [JobStart("a", 5_007 * MS, 5_100 * MS)]
+    assert parse_timed("a 5 7\n") == [JobStart("a", 5, 7)]
     sent = "a 1000000000 1000000001\nb 5 6\na 2002000000 2003000000\n"
-    assert parse_relative(sent) == [Run("a", 2_000 * MS, 2_003 * MS)]
+    assert parse_relative(sent) == [JobStart("a", 2_000 * MS, 2_003 * MS)]

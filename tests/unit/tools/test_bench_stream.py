@@ -6,7 +6,7 @@ import pytest
 
 from tools.benchmarks.result import Params
 from tools.benchmarks.stream.benchmark import report
-from tools.benchmarks.stream.reader import Turn
+from tools.benchmarks.stream.reader import ObservedTurn
 from tools.benchmarks.turn.systems import TurnError
 
 DONE = 'event: done\ndata: {"state": "succeeded"}'
@@ -16,9 +16,9 @@ def output(index: int) -> str:
     return f'event: output\nid: 0.{index}\ndata: "{index}@{11 + index * 0.02} "'
 
 
-def read(now_s: float, *events: str) -> Turn:
+def read(now_s: float, *events: str) -> ObservedTurn:
     """Return a turn that was due at 10 s, and whose three tokens were due from 11 s."""
-    turn = Turn("emit", due_s=10, steps_s=[0.5, 0.25], tokens=3)
+    turn = ObservedTurn("emit", due_s=10, steps_s=[0.5, 0.25], tokens=3)
     for event in events:
         turn.on_event(now_s, event)
     return turn

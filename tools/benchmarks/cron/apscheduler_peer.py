@@ -18,14 +18,14 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from tools.benchmarks.cron.runs import NS_PER_S, Run, parse_timed
+from tools.benchmarks.cron.runs import NS_PER_S, JobStart, parse_timed
 
 ROOT = Path(__file__).resolve().parents[3]
 SETTLE_S = 2.0
 ENDING_S = 2.0
 
 
-def measure(trigger: str, start: str, jobs: int, seconds: float) -> list[Run]:
+def measure(trigger: str, start: str, jobs: int, seconds: float) -> list[JobStart]:
     """Schedule `jobs` once-per-second jobs for `seconds` and return their runs. Startup adds a few seconds."""
     module = [sys.executable, "-m", "tools.benchmarks.cron.apscheduler_peer"]
     done = subprocess.run(
@@ -77,7 +77,7 @@ class Scheduled:
         self._scheduler.shutdown(wait=False)
 
 
-def window_of(runs: list[Run], seconds: int) -> tuple[int, int]:
+def window_of(runs: list[JobStart], seconds: int) -> tuple[int, int]:
     """Return the measurement window in whole seconds, beginning after all jobs have started."""
     from_s = min((run.start_ns for run in runs), default=0) // NS_PER_S + 2
     return from_s, from_s + seconds

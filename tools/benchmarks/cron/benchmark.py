@@ -33,7 +33,7 @@ from tools.benchmarks.cron import apscheduler_peer
 from tools.benchmarks.cron.celery_peer import CelerySystem
 from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.cron.ours import OurCron, job_id, small, spec
-from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, Run, account, first_after_s, most_per_s, per_s
+from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, JobStart, account, first_after_s, most_per_s, per_s
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.dev.debian_package import PackageError
 
@@ -242,7 +242,7 @@ def _apscheduler(emit: Emit, size: Size) -> None:
         emit(system, "launches_per_s", rate, "1/s", {"workers": "real"})
 
 
-def _rate_of(measure: Callable[[str, int, float], list[Run]], jobs: int, seconds: float) -> float:
+def _rate_of(measure: Callable[[str, int, float], list[JobStart]], jobs: int, seconds: float) -> float:
     """Return the starts per second with `jobs` once-per-second jobs."""
     runs = measure("spread", jobs, seconds)
     first_s, last_s = apscheduler_peer.window_of(runs, round(seconds))
@@ -259,8 +259,8 @@ def _celery(emit: Emit, size: Size) -> None:
     emit("celery", "launches_per_s", rate, "1/s", {"workers": "real"})
 
 
-def _celery_runs(start: str, jobs: int, seconds: float) -> list[Run]:
-    found: list[Run] = []
+def _celery_runs(start: str, jobs: int, seconds: float) -> list[JobStart]:
+    found: list[JobStart] = []
 
     def work(directory: Path) -> None:
         system = CelerySystem(directory / "celery", start, jobs)

@@ -15,7 +15,7 @@ from pathlib import Path
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
-from tools.benchmarks.cron.runs import Run, parse_relative
+from tools.benchmarks.cron.runs import JobStart, parse_relative
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.dev import debian_package
 
@@ -79,7 +79,7 @@ class CelerySystem:
                 raise RuntimeError(f"{process.id} of Celery ended: {process.last_log_line()}")
         return True
 
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[JobStart]:
         """Return the runs so far."""
         if not os.path.exists(self._sink):
             return []

@@ -20,7 +20,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
-from tools.benchmarks.cron.runs import NS_PER_MS, Run, parse_ours
+from tools.benchmarks.cron.runs import NS_PER_MS, JobStart, parse_ours
 
 MASTERS, WORKERS = 3, 3
 BATCH = 500
@@ -110,7 +110,7 @@ class OurCron:
         """Return a job's launch history."""
         return list(self.client.cron.history(job_id=job, latest=10_000).launches)
 
-    def runs(self, jobs: int) -> list[Run]:
+    def runs(self, jobs: int) -> list[JobStart]:
         """Return the runs recorded in the sink, with due times from the launch history."""
         offsets = {}
         for number in range(jobs):

@@ -14,7 +14,7 @@ KEPT_UP_SHARE = 0.95
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class JobStart:
     """One start of one job, in ns since the epoch."""
 
     job: str
@@ -40,12 +40,12 @@ class Account:
     """Duplicate starts for the same job and due time."""
 
 
-def within(runs: Iterable[Run], from_ns: int, until_ns: int) -> list[Run]:
+def within(runs: Iterable[JobStart], from_ns: int, until_ns: int) -> list[JobStart]:
     """Return the runs that were due in the window."""
     return [run for run in runs if from_ns <= run.due_ns < until_ns]
 
 
-def account(runs: Iterable[Run], jobs: Iterable[str], from_s: int, until_s: int) -> Account:
+def account(runs: Iterable[JobStart], jobs: Iterable[str], from_s: int, until_s: int) -> Account:
     """Compute the stats for once-per-second jobs over a window given in whole seconds."""
     inside = within(runs, from_s * NS_PER_S, until_s * NS_PER_S)
     firsts: dict[tuple[str, int], int] = {}
@@ -62,7 +62,7 @@ def account(runs: Iterable[Run], jobs: Iterable[str], from_s: int, until_s: int)
     )
 
 
-def per_s(runs: Iterable[Run], from_ns: int, until_ns: int) -> float:
+def per_s(runs: Iterable[JobStart], from_ns: int, until_ns: int) -> float:
     """Return the starts per second in the window, regardless of due time."""
     count = sum(from_ns <= run.start_ns < until_ns for run in runs)
     return count * NS_PER_S / (until_ns - from_ns)
@@ -88,22 +88,22 @@ def first_after_s(launches: Iterable[tuple[int, int]], killed_ms: int, dead_ms: 
     return (min(starts_ms) - killed_ms) / 1_000 if starts_ms else math.inf
 
 
-def parse_ours(text: str, offset_ns: dict[str, int]) -> list[Run]:
+def parse_ours(text: str, offset_ns: dict[str, int]) -> list[JobStart]:
     """Parse `job/scheduled_ms/attempt start_ns` lines. `offset_ns` is each job's due time minus its scheduled time."""
     runs = []
     for line in text.splitlines():
         token, start = line.split()
         job, scheduled_ms, _ = token.rsplit("/", 2)
-        runs.append(Run(job, int(scheduled_ms) * NS_PER_MS + offset_ns.get(job, 0), int(start)))
+        runs.append(JobStart(job, int(scheduled_ms) * NS_PER_MS + offset_ns.get(job, 0), int(start)))
     return runs
 
 
-def parse_timed(text: str) -> list[Run]:
+def parse_timed(text: str) -> list[JobStart]:
     """Parse `job due_ns start_ns` lines."""
-    return [Run(job, int(due), int(start)) for job, due, start in map(str.split, text.splitlines())]
+    return [JobStart(job, int(due), int(start)) for job, due, start in map(str.split, text.splitlines())]
 
 
-def parse_relative(text: str) -> list[Run]:
+def parse_relative(text: str) -> list[JobStart]:
     """Parse `job sent_ns start_ns` lines, where each run is due one second after the previous one was sent."""
     by_job: dict[str, list[tuple[int, int]]] = {}
     for line in text.splitlines():
@@ -113,5 +113,5 @@ def parse_relative(text: str) -> list[Run]:
     for job, pairs in by_job.items():
         pairs.sort()
         for (sent_before_ns, _), (_, start_ns) in itertools.pairwise(pairs):
-            runs.append(Run(job, sent_before_ns + NS_PER_S, start_ns))
+            runs.append(JobStart(job, sent_before_ns + NS_PER_S, start_ns))
     return runs

@@ -6,7 +6,7 @@
   Leases help only users who are checked several times per second, so there is also a case with many users.
 - `overshoot`: admissions beyond a budget that 64 callers exhaust.
 - `memory_mib`: the larger of the ledger's two replicas, as distinct users accumulate.
-- With `--trace`, only `sla_share` and `throttled_attempts`; see replay.py.
+- With `--trace`, only `sla_share` and `throttled_attempts`; see simulation.py.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import uvloop
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, ReserveQuota, SettleQuota
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import OPERATIONS_MAX
-from tools.benchmarks.quota.replay import Replay, Request
+from tools.benchmarks.quota.simulation import QuotaSimulation, Request
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed, our_system
 from tools.dev.environment import InstallError
@@ -62,7 +62,7 @@ def run_quick(emit: Emit) -> None:
 
 
 def run_trace(emit: Emit, path: Path) -> None:
-    """Replay a whole Azure LLM inference trace with and without quotas."""
+    """Simulate a whole Azure LLM inference trace with and without quotas."""
     try:
         with path.open(newline="") as file:
             rows = sorted(
@@ -75,11 +75,11 @@ def run_trace(emit: Emit, path: Path) -> None:
         sys.exit(f"tools/bench: cannot read {path}: {error}; use a CSV of TIMESTAMP, ContextTokens, GeneratedTokens")
     requests = [Request((at - rows[0][0]).total_seconds(), prompt, reply) for at, prompt, reply in rows]
     for system in (OURS, "no quotas"):
-        replay = Replay(requests, has_quotas=system == OURS)
-        params: Params = {"requests": len(requests), "slots": replay.slots, "clock": "virtual time"}
-        emit(system, "sla_share", replay.sla_share(heavy=False), "share", {**params, "of": "other users"})
-        emit(system, "sla_share", replay.sla_share(heavy=True), "share", {**params, "of": "heavy user"})
-        emit(system, "throttled_attempts", replay.throttled_attempts, "attempts", params)
+        simulation = QuotaSimulation(requests, has_quotas=system == OURS)
+        params: Params = {"requests": len(requests), "slots": simulation.slots, "clock": "virtual time"}
+        emit(system, "sla_share", simulation.sla_share(heavy=False), "share", {**params, "of": "other users"})
+        emit(system, "sla_share", simulation.sla_share(heavy=True), "share", {**params, "of": "heavy user"})
+        emit(system, "throttled_attempts", simulation.throttled_attempts, "attempts", params)
 
 
 async def _measure_peer(emit: Emit, load_s: float) -> None:

@@ -36,7 +36,7 @@ SESSION = SessionSettings(heartbeat_s=2.0, suspect_s=6.0, session_lease_s=20.0)
 ZONES = 10
 WAVE_WORKERS = 10
 TIMEOUTS = interface.SessionTimeouts(connect_s=30.0)
-"""Includes the wait for a turn to connect."""
+"""Includes the wait for permission to connect."""
 DIALS_MAX = 32
 RETRY_S = 0.2
 

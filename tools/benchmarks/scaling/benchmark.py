@@ -1,4 +1,4 @@
-"""Autoscaling: `tools/bench scaling` measures real processes, and `--trace FILE` adds a replay and forecasts."""
+"""Autoscaling: `tools/bench scaling` measures real processes, and `--trace FILE` adds a simulation and forecasts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.scaling.autoscaling.replay.trace import read_trace
+from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, policies, reaction
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost

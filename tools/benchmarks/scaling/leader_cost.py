@@ -29,7 +29,7 @@ from coordinator.core.serving import Master
 from coordinator.features.monitoring.expression import WINDOW_S_MAX, parse
 from coordinator.features.monitoring.history import History
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.registry import METRICS, NAMES_BY_SCOPE, Scope, Source, Subject
+from coordinator.features.monitoring.registry import METRICS, NAMES_BY_SCOPE, MetricScope, Source, Subject
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.monitoring.server import render_exposition
 from coordinator.features.tasks import catalog
@@ -40,7 +40,7 @@ SHARD_WORKERS = 10
 MEASURED_S = 60
 INTERVAL_S = 10
 SCRAPE_S = 15
-RULES: tuple[tuple[Scope, str], ...] = (
+RULES: tuple[tuple[MetricScope, str], ...] = (
     ("node", "cpu_percent > {}"),
     ("node", "avg(memory_percent, 5m) > {} or swap_usage > 50"),
     ("pool", "queue_depth > {} and gpt_response_time > 2s"),

@@ -1,14 +1,14 @@
-"""Replay a trace under target tracking, the threshold rules and the Kubernetes HPA formula."""
+"""Simulate a trace under target tracking, the threshold rules and the Kubernetes HPA formula."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
-from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, HpaPolicy, make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import Outcome, Workload, replay
-from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
+from coordinator.features.scaling.autoscaling.simulation.model import Outcome, Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 from tools.benchmarks.result import OURS, Emit
 
 PEAK_INSTANCES = 70
@@ -19,8 +19,10 @@ WORKLOAD = Workload()
 def compare(emit: Emit, trace: Trace, trace_name: str) -> None:
     """Report each policy at its defaults, and HPA again with its target tuned to our cost."""
     trace = trace.scaled_to(PEAK_INSTANCES * WORKLOAD.slots)
-    forecasts = replay_forecasts(trace, SETTINGS)
-    outcomes = {name: replay(trace, make_policy(name, SETTINGS), SETTINGS, WORKLOAD, forecasts) for name in POLICIES}
+    forecasts = simulate_forecasts(trace, SETTINGS)
+    outcomes = {
+        name: simulate_policy(trace, make_policy(name, SETTINGS), SETTINGS, WORKLOAD, forecasts) for name in POLICIES
+    }
     outcomes[OURS] = outcomes.pop("tracking")
     outcomes["hpa_equal_cost"] = _hpa_at_cost(trace, outcomes["hpa"], outcomes[OURS].instance_hours)
     params = {"trace": trace_name}
@@ -37,5 +39,5 @@ def _hpa_at_cost(trace: Trace, default: Outcome, instance_hours: float) -> Outco
     settings, runs = SETTINGS, [default]
     while len(runs) < 6 and abs((ratio := runs[-1].instance_hours / instance_hours) - 1) > 0.002:
         settings = replace(settings, target_percent=settings.target_percent * ratio)
-        runs.append(replay(trace, HpaPolicy(settings), settings, WORKLOAD))
+        runs.append(simulate_policy(trace, HpaPolicy(settings), settings, WORKLOAD))
     return min(runs, key=lambda run: abs(run.instance_hours - instance_hours))

@@ -31,7 +31,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.stream.app import SLOTS
-from tools.benchmarks.stream.reader import UNFINISHED, Source, Turn
+from tools.benchmarks.stream.reader import UNFINISHED, ObservedTurn, Source
 from tools.benchmarks.stream.tokens import TOKEN_INTERVAL_S
 from tools.benchmarks.turn.benchmark import scratch
 from tools.benchmarks.turn.systems import COPIES, NODES, SHARDS, START_TIMEOUT_S, TurnError, call, when_ready
@@ -144,14 +144,16 @@ async def sign_in(client: ClusterClient, http: aiohttp.ClientSession, count: int
     ]
 
 
-async def load(http: aiohttp.ClientSession, users: list[tuple[str, str]], source: Source, size: Size) -> list[Turn]:
+async def load(
+    http: aiohttp.ClientSession, users: list[tuple[str, str]], source: Source, size: Size
+) -> list[ObservedTurn]:
     """Run the same schedule of turns every time, given each user's gateway and token. Return all turns that were due.
 
     The users begin evenly spread over one period. A user whose reply is late sends the next turn once it ends.
     """
     begun_s, generator, turns = time.monotonic(), random.Random(0), []
 
-    async def converse(url: str, secret: str, own: list[Turn]) -> None:
+    async def converse(url: str, secret: str, own: list[ObservedTurn]) -> None:
         for turn in own:
             await asyncio.sleep(turn.due_s - time.monotonic())
             await turn.run(http, url, secret)
@@ -163,7 +165,7 @@ async def load(http: aiohttp.ClientSession, users: list[tuple[str, str]], source
                 for index in range(size.turns):
                     steps_s = [generator.uniform(STEP_S_MIN, STEP_S_MAX) for _ in range(STEPS)]
                     due_s = begun_s + (index + number / size.users) * size.period_s
-                    turns.append(Turn(source, due_s, steps_s, size.tokens, thread, messages))
+                    turns.append(ObservedTurn(source, due_s, steps_s, size.tokens, thread, messages))
                 group.create_task(converse(url, secret, turns[-size.turns :]))
     return turns
 
@@ -180,7 +182,7 @@ def cpu_s(cluster: LocalCluster) -> float:
     return total_s
 
 
-def report(emit: Emit, params: Params, turns: list[Turn], ended_s: float, used_s: float) -> int:
+def report(emit: Emit, params: Params, turns: list[ObservedTurn], ended_s: float, used_s: float) -> int:
     """Emit the results of turns whose readers stopped at `ended_s`, and return how many failed."""
     if tokens := sum(len(turn.delays_ms) for turn in turns):
         emit(OURS, "cpu_ms_per_token", 1_000 * used_s / tokens, "ms", params)

@@ -20,7 +20,7 @@ UNFINISHED = "not finished within the time limit"
 
 
 @dataclass(slots=True)
-class Turn:
+class ObservedTurn:
     """One turn, and what its reader has seen. Times are on the monotonic clock."""
 
     source: Source

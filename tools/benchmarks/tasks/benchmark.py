@@ -38,7 +38,7 @@ from coordinator.features.tasks.settings import PoolSettings
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.app import SLOWDOWN
 from tools.benchmarks.tasks.peers import PEERS, PROCESSES
-from tools.benchmarks.tasks.sink import TIMEOUT_S, Run, Sink
+from tools.benchmarks.tasks.sink import TIMEOUT_S, HandlerCall, Sink
 from tools.benchmarks.tasks.systems import System, our_system, peer_system
 from tools.dev.environment import InstallError
 
@@ -82,7 +82,7 @@ def run_quick(emit: Emit) -> None:
 
 
 def run_trace(emit: Emit, path: Path) -> None:
-    """Replay the start of an Azure LLM inference trace through each balancer, on three instances of which one is slow.
+    """Send the start of an Azure LLM inference trace through each balancer, on three instances of which one is slow.
 
     Arrivals are sped up to TRACE_PER_S; SLAs are not scaled. Service time is proportional to the tokens. The trace has
     no classes or users, so requests take them in turn.
@@ -149,7 +149,9 @@ async def _warm_up(system: System) -> int:
     return sent
 
 
-async def _replay(sink: Sink, submit: Callable[[int], Awaitable[object]], offsets_s: Sequence[float]) -> list[Run]:
+async def _submit_at(
+    sink: Sink, submit: Callable[[int], Awaitable[object]], offsets_s: Sequence[float]
+) -> list[HandlerCall]:
     """Submit on schedule without waiting for earlier calls. Return the runs, with times since their submission."""
     sent_s: dict[int, float] = {}
 
@@ -163,13 +165,13 @@ async def _replay(sink: Sink, submit: Callable[[int], Awaitable[object]], offset
             await asyncio.sleep(begin_s + offset_s - time.monotonic())
             group.create_task(send(number))
     return [
-        Run(number, process_id, start_s - sent_s[number], finish_s - sent_s[number])
+        HandlerCall(number, process_id, start_s - sent_s[number], finish_s - sent_s[number])
         for number, process_id, start_s, finish_s in await sink.take(len(offsets_s))
     ]
 
 
 async def _start_ms(sink: Sink, submit: Callable[[int], Awaitable[object]], size: Size) -> list[float]:
-    runs = await _replay(sink, submit, [number / PACED_PER_S for number in range(size.paced_tasks)])
+    runs = await _submit_at(sink, submit, [number / PACED_PER_S for number in range(size.paced_tasks)])
     return [1_000 * each.start_s for each in runs]
 
 
@@ -212,7 +214,7 @@ def _measure_picks(emit: Emit) -> None:
 
 
 async def _measure_trace(emit: Emit, offsets_s: Sequence[float], sizes: Sequence[float]) -> None:
-    """Replay requests whose `sizes` are multiples of the mean service time."""
+    """Send requests whose `sizes` are multiples of the mean service time."""
     slots, workers, classes = 8, 3, list(CLASSES.values())
     mean_s = TRACE_UTILIZATION * slots * (workers - 1 + 1 / SLOWDOWN) / TRACE_PER_S
     pools = tuple(PoolSettings(name, balancer=name, slow_start_s=0) for name in ALGORITHMS)  # type: ignore[arg-type]
@@ -225,7 +227,7 @@ async def _measure_trace(emit: Emit, offsets_s: Sequence[float], sizes: Sequence
             await client.tasks.submit(name, arguments, user=f"user-{number % 100}", priority=priority)
 
         for name in ALGORITHMS:
-            runs = await _replay(system.sink, partial(submit, name), offsets_s)
+            runs = await _submit_at(system.sink, partial(submit, name), offsets_s)
             params = {"balancer": name}
             emit_quantiles(emit, OURS, "start_ms", "ms", params, [1_000 * each.start_s for each in runs])
             emit_quantiles(emit, OURS, "finish_ms", "ms", params, [1_000 * each.finish_s for each in runs])

@@ -16,7 +16,7 @@ TIMEOUT_S = 30.0
 _RECORD = struct.Struct("qqdd")
 
 
-class Run(NamedTuple):
+class HandlerCall(NamedTuple):
     """One call of a handler. Times come from the monotonic clock, which all processes share."""
 
     number: int
@@ -59,9 +59,9 @@ class Sink:
         while len(self) < count and time.monotonic() < deadline_s:  # noqa: ASYNC110 (other processes write)
             await asyncio.sleep(0.01)
 
-    async def take(self, count: int) -> list[Run]:
+    async def take(self, count: int) -> list[HandlerCall]:
         """Wait for `count` runs, then return the recorded runs and clear the file."""
         await self.wait(count)
-        runs = [Run(*fields) for fields in _RECORD.iter_unpack(self._path.read_bytes())]
+        runs = [HandlerCall(*fields) for fields in _RECORD.iter_unpack(self._path.read_bytes())]
         os.truncate(self._path, 0)
         return runs

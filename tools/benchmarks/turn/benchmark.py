@@ -36,7 +36,7 @@ from coordinator.dev.local_cluster import WaitTimeout
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
 from tools.benchmarks.turn import history
-from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, Turn, TurnError, start_gateways, turns_of
+from tools.benchmarks.turn.systems import START_TIMEOUT_S, SYSTEMS, TurnError, TurnFunction, start_gateways, turns_of
 from tools.benchmarks.turn.uploads import keep_uploading
 from tools.benchmarks.turn.work import CLIENTS, SLOW_USERS, SLOW_VARIABLE
 from tools.dev.environment import InstallError
@@ -72,7 +72,7 @@ QUICK = Sizes(rounds=1, round_s=0.5, lengths=(20,), steps_total=100, timeout_s=2
 class Caller:
     """Runs turns on each node in rotation, and checks the state that they return."""
 
-    turn: Turn
+    turn: TurnFunction
     turns: Counter[str] = field(default_factory=Counter)
     nodes: Iterator[int] = field(default_factory=itertools.count)
     processes: set[psutil.Process] = field(default_factory=set)

@@ -40,7 +40,7 @@ COPIES = 2
 SHARDS = 6
 START_TIMEOUT_S = 60
 
-Turn = Callable[[int, str, int | None], Awaitable[Any]]
+TurnFunction = Callable[[int, str, int | None], Awaitable[Any]]
 """Run a turn, given the node to call (any integer), the user and the steps, and return the user's count of turns.
 
 With None for the steps, our system runs a task without steps or state.
@@ -53,12 +53,12 @@ class TurnError(Exception):
     """A system did not start, or a turn failed."""
 
 
-async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+async def start_ours(testbed: Testbed, http: aiohttp.ClientSession) -> TurnFunction:
     """Start our system."""
     return turns_of(await start_gateways(testbed, http))
 
 
-def turns_of(run_task: RunTask) -> Turn:
+def turns_of(run_task: RunTask) -> TurnFunction:
     """Return the turns of our system."""
 
     async def turn(node: int, user: str, steps: int | None) -> Any:
@@ -146,7 +146,7 @@ async def launch_restate(testbed: Testbed, http: aiohttp.ClientSession, package:
     return [f"http://127.0.0.1:{port}" for port in ingress], [app, *nodes]
 
 
-async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> TurnFunction:
     """Start Restate, and call it through its nodes."""
     urls, daemons = await launch_restate(testbed, http, APPS)
     for url in urls:
@@ -158,7 +158,7 @@ async def start_restate(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     return turn
 
 
-async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> TurnFunction:
     """Start one PostgreSQL server, which syncs its only copy, and one app process."""
     granian = _install_granian(DBOS)
     os.environ["TURN_BENCH_DATABASE"] = testbed.start_postgres().replace("postgresql:", "postgresql+psycopg:")
@@ -171,7 +171,7 @@ async def start_dbos(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
     return turn
 
 
-async def start_temporal(testbed: Testbed, http: aiohttp.ClientSession) -> Turn:
+async def start_temporal(testbed: Testbed, http: aiohttp.ClientSession) -> TurnFunction:
     """Start Temporal's development server, which syncs its only copy to SQLite, and one app process."""
     binary, granian = conda_package.install(TEMPORAL), _install_granian(TEMPORAL_SDK)
     port, http_port, metrics_port = free_ports(3)

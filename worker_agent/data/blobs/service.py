@@ -66,12 +66,12 @@ class _Lane:
     def __init__(self, rows: BlobRows, busy_share: float) -> None:
         self._rows = rows
         self._busy_share = busy_share
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
         self._next_s = 0.0
         self._calls = Counter[str]()
 
     async def run(self, owner: str, work: Callable[[], Awaitable[Any]], size_bytes: int = 0) -> Any:
-        """Return the result of `work` after waiting for a turn. Raises Overloaded."""
+        """Return the result of `work` after waiting in the queue. Raises Overloaded."""
         # An owner's first call may exceed the total, so that a few owners cannot lock the others out.
         limit = CALLS_MAX if self._calls[owner] else 2 * CALLS_MAX
         if self._calls[owner] >= OWNER_CALLS_MAX or self._calls.total() >= limit:
@@ -79,7 +79,7 @@ class _Lane:
         loop = asyncio.get_running_loop()
         self._calls[owner] += 1
         try:
-            async with self._turns.hold(owner):
+            async with self._fair_lock.hold(owner):
                 await asyncio.sleep(self._next_s - loop.time())
                 bytes_per_s = self._rows.settings.bytes_per_s * (self._busy_share if self._rows.is_worker_busy else 1)
                 self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / bytes_per_s

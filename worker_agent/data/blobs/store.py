@@ -42,7 +42,7 @@ from coordinator.features.blobs.transfer import in_bulk_thread, sha256
 from worker_agent.data.blobs.bucket import Bucket
 from worker_agent.data.state.core import StateCore
 from worker_agent.data.state.operations import request_deadline_s
-from worker_agent.data.state.routing import Scope
+from worker_agent.data.state.routing import Routing
 
 T = TypeVar("T")
 
@@ -347,9 +347,9 @@ def _mutations(rows: Mapping[str, bytes | None], expected_versions: Mapping[str,
     ]
 
 
-def _scope(size_bytes: int = 0, is_idempotent: bool = True) -> Scope:
+def _scope(size_bytes: int = 0, is_idempotent: bool = True) -> Routing:
     # Never forwarded: the locks and the pause for an export work only if the primary does all of this itself.
-    return Scope(request_deadline_s(None), is_forwarded=True, size=size_bytes, is_idempotent=is_idempotent)
+    return Routing(request_deadline_s(None), is_forwarded=True, size=size_bytes, is_idempotent=is_idempotent)
 
 
 def _size(head: BlobHead) -> int | None:

@@ -19,7 +19,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.common.model import NEVER_MS, Monotonic, WallMs
+from coordinator.common.model import UNSET_MS, Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.shard import Fork, Recovery
 from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
@@ -106,7 +106,7 @@ class Submit(Struct, frozen=True):
 
     token: int
     payload: bytes
-    time_ms: WallMs = NEVER_MS
+    time_ms: WallMs = UNSET_MS
     """The record's timestamp."""
 
 

@@ -259,12 +259,12 @@ class Shards:
         self._tasks.spawn(self.retained.apply(decisions), "delete or set aside retained copies")
 
     async def _recover(self) -> None:
-        """Wait until the commit log is replayed. Until then, stores must not be inspected or moved."""
+        """Wait until the commit log is reapplied. Until then, stores must not be inspected or moved."""
         while True:
             try:
                 return await self.commits.recover(self._context.store_settings)
             except OSError as error:
-                _log.error("cannot replay the commit log, retrying in %g s: %s", OPEN_RETRY_S_MAX, error)
+                _log.error("cannot reapply the commit log, retrying in %g s: %s", OPEN_RETRY_S_MAX, error)
                 await asyncio.sleep(OPEN_RETRY_S_MAX)
 
     async def _sweep(self) -> None:

@@ -217,7 +217,7 @@ class Shard:
             self._run_step(now, self._replica.on_event(now, event))
 
     def take(self, event: interface.ReplicaEvent) -> None:
-        """Like `feed`, but let the replica advance once for all events in this turn of the commit loop."""
+        """Like `feed`, but let the replica advance once for all events in this tick of the commit loop."""
         if (replica := self._replica) is not None:
             if replica.take(self._context.clock.monotonic(), event):
                 self._context.commits.defer(self.advance)
@@ -451,7 +451,7 @@ class Shard:
         self._waiting[event.token] = future
         if isinstance(event, interface.Submit):
             self._replica.take(self._context.clock.monotonic(), event)
-            self._context.commits.defer_until_turn(self.advance)
+            self._context.commits.defer_until_tick(self.advance)
         else:
             self.feed(event)
         return future

@@ -43,7 +43,7 @@ from worker_agent.data.state import writes as user_state
 from worker_agent.data.state.admission import Admission
 from worker_agent.data.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.data.state.limits import Refusals
-from worker_agent.data.state.routing import Reroute, Router, Scope, combine_retry_errors
+from worker_agent.data.state.routing import Reroute, Router, Routing, combine_retry_errors
 from worker_agent.data.state.write_times import WriteTimes
 from worker_agent.data.state.writes import (
     Accept,
@@ -94,7 +94,7 @@ class StateCore:
 
     # Routed requests
 
-    async def write(self, request: state_pb2.WriteRequest, scope: Scope) -> state_pb2.WriteResponse:
+    async def write(self, request: state_pb2.WriteRequest, scope: Routing) -> state_pb2.WriteResponse:
         """Apply the mutations atomically."""
         user_state.check_write(request)
 
@@ -103,7 +103,7 @@ class StateCore:
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
-    async def read(self, request: state_pb2.ReadRequest, scope: Scope) -> state_pb2.ReadResponse:
+    async def read(self, request: state_pb2.ReadRequest, scope: Routing) -> state_pb2.ReadResponse:
         """Return the requested keys that exist."""
         if (response := self.try_read(request)) is not None:
             return response
@@ -113,7 +113,7 @@ class StateCore:
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
-    async def scan(self, request: state_pb2.ScanRequest, scope: Scope) -> state_pb2.ScanResponse:
+    async def scan(self, request: state_pb2.ScanRequest, scope: Routing) -> state_pb2.ScanResponse:
         """Return a page of a user's keys."""
         if (response := self.try_scan(request)) is not None:
             return response
@@ -125,12 +125,12 @@ class StateCore:
 
     def send(self, request: state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.WriteRequest) -> Awaitable[Any]:
         """Make a request for this worker itself, with LOCAL_TIMEOUT_S."""
-        scope = Scope(asyncio.get_running_loop().time() + LOCAL_TIMEOUT_S)
+        scope = Routing(asyncio.get_running_loop().time() + LOCAL_TIMEOUT_S)
         if isinstance(request, state_pb2.WriteRequest):
             return self.write(request, scope)
         return self.read(request, scope) if isinstance(request, state_pb2.ReadRequest) else self.scan(request, scope)
 
-    async def describe(self, request: state_pb2.DescribeUserRequest, scope: Scope) -> state_pb2.DescribeUserResponse:
+    async def describe(self, request: state_pb2.DescribeUserRequest, scope: Routing) -> state_pb2.DescribeUserResponse:
         """Return a user's size, limits and shard."""
         user_state.check_user(request.user)
 
@@ -142,7 +142,7 @@ class StateCore:
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
-    async def users(self, shard_id: int, lo: int, after: str, limit: int, scope: Scope) -> list[str]:
+    async def users(self, shard_id: int, lo: int, after: str, limit: int, scope: Routing) -> list[str]:
         """Return a consistent page of the users that follow `after` in a locally served shard."""
 
         async def run_locally(shard: HostedShard) -> list[str]:
@@ -154,7 +154,7 @@ class StateCore:
 
     # Whole shards; `scope.is_forwarded` must be set, because these requests cannot be forwarded
 
-    async def list_users(self, request: state_pb2.ListUsersRequest, scope: Scope) -> state_pb2.ListUsersResponse:
+    async def list_users(self, request: state_pb2.ListUsersRequest, scope: Routing) -> state_pb2.ListUsersResponse:
         """Return a page of users from the shard that contains `request.from_hash`."""
 
         async def run_locally(shard: HostedShard) -> state_pb2.ListUsersResponse:
@@ -165,7 +165,7 @@ class StateCore:
         return await self._router.route(request.from_hash, scope, run_locally, None)
 
     async def export_users(
-        self, from_hash: int, scope: Scope, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
+        self, from_hash: int, scope: Routing, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
     ) -> None:
         """Send a snapshot of a shard from `from_hash` on, with every write acknowledged before this call."""
         await self.send_snapshot(
@@ -175,7 +175,7 @@ class StateCore:
     async def send_snapshot(
         self,
         from_hash: int,
-        scope: Scope,
+        scope: Routing,
         batches: Callable[[Reader, int], Iterator[Result]],
         send: Callable[[Result], Awaitable[None]],
     ) -> None:
@@ -198,7 +198,7 @@ class StateCore:
     async def import_users(
         self,
         request: state_pb2.ImportUsersRequest,
-        scope: Scope,
+        scope: Routing,
         prepare: Callable[[state_pb2.ImportUsersRequest], Awaitable[None]] | None = None,
     ) -> None:
         """Commit a batch of backup data to a shard that is being restored from that backup. `prepare` may change it."""
@@ -268,7 +268,7 @@ class StateCore:
         return response if shard.may_read() else None
 
     async def finish_write(
-        self, submitted: Submitted, request: state_pb2.WriteRequest, scope: Scope
+        self, submitted: Submitted, request: state_pb2.WriteRequest, scope: Routing
     ) -> state_pb2.WriteResponse:
         """Await a write from `try_write`, and retry it through `write` if the shard stopped serving."""
         try:
@@ -300,7 +300,7 @@ class StateCore:
             response.age_s = age_s
         return response
 
-    async def _linearizable_read(self, shard: HostedShard, query: Callable[[Reader], Result], scope: Scope) -> Result:
+    async def _linearizable_read(self, shard: HostedShard, query: Callable[[Reader], Result], scope: Routing) -> Result:
         if shard.may_read() and shard.reader is not None:
             with _report_corruption(shard):
                 response = query(shard.reader)
@@ -312,7 +312,7 @@ class StateCore:
         with _report_corruption(shard):
             return query(shard.reader)
 
-    async def _barrier(self, shard: HostedShard, scope: Scope) -> None:
+    async def _barrier(self, shard: HostedShard, scope: Routing) -> None:
         """Wait until the applied rows are safe for a linearizable read. Raises Reroute or Expired."""
         try:
             async with asyncio.timeout_at(scope.deadline_s):
@@ -327,7 +327,7 @@ class StateCore:
     # Local writes
 
     async def _write(
-        self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
+        self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
     ) -> state_pb2.WriteResponse:
         outcome = None if request.user in self._user_queues else self._try_submit(shard, request, is_confirmed=False)
         is_repeated = False
@@ -350,7 +350,7 @@ class StateCore:
         return state_pb2.WriteResponse(version=version, is_repeated=is_repeated)
 
     async def _submit_queued(
-        self, queue: _UserQueue, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
+        self, queue: _UserQueue, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
     ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
         """Wait for the user's earlier writes, then submit. The flag is True for a duplicate of a pending write."""
         try:
@@ -361,7 +361,7 @@ class StateCore:
             raise Expired("deadline exceeded while waiting for earlier writes of the same user") from None
 
     async def _submit_when_ready(
-        self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
+        self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
     ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
         is_confirmed = False
         while True:
@@ -518,7 +518,7 @@ class StateCore:
         submitted.add_done_callback(on_done)
         return submitted
 
-    async def _wait_applied(self, applied: Awaitable[int], scope: Scope) -> int:
+    async def _wait_applied(self, applied: Awaitable[int], scope: Routing) -> int:
         """Await the write's version. Raises Reroute if the shard stops serving, and TimedOut at the deadline."""
         try:
             async with asyncio.timeout_at(scope.deadline_s):

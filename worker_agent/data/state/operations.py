@@ -13,7 +13,7 @@ from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.runtime.grpc.errors import encode_error
 from worker_agent.data.state.core import StateCore, Submitted
-from worker_agent.data.state.routing import Scope, ShardHint
+from worker_agent.data.state.routing import Routing, ShardHint
 
 CALL_TIMEOUT_S = 30.0
 """The default and maximum timeout of a request."""
@@ -71,7 +71,7 @@ class Operations:
         """Return the outcome of a write from `start` that has failed or is still pending."""
         return await self._write(submitted, request, request_scope(request, deadline_s))
 
-    async def _write(self, submitted: Submitted | None, request: state_pb2.WriteRequest, scope: Scope) -> Outcome:
+    async def _write(self, submitted: Submitted | None, request: state_pb2.WriteRequest, scope: Routing) -> Outcome:
         try:
             if submitted is None:
                 return Outcome(write=await self._core.write(request, scope))
@@ -79,23 +79,23 @@ class Operations:
         except CoordinatorError as error:
             return failed(error)
 
-    async def _read(self, request: state_pb2.ReadRequest, scope: Scope) -> Outcome:
+    async def _read(self, request: state_pb2.ReadRequest, scope: Routing) -> Outcome:
         try:
             return Outcome(read=await self._core.read(request, scope))
         except CoordinatorError as error:
             return failed(error)
 
-    async def _scan(self, request: state_pb2.ScanRequest, scope: Scope) -> Outcome:
+    async def _scan(self, request: state_pb2.ScanRequest, scope: Routing) -> Outcome:
         try:
             return Outcome(scan=await self._core.scan(request, scope))
         except CoordinatorError as error:
             return failed(error)
 
 
-def request_scope(request: Request, deadline_s: float, hint: ShardHint = NO_HINT) -> Scope:
+def request_scope(request: Request, deadline_s: float, hint: ShardHint = NO_HINT) -> Routing:
     """Build the scope of a request."""
     is_idempotent = not isinstance(request, state_pb2.WriteRequest) or bool(request.request_id)
-    return Scope(deadline_s, request.is_forwarded, hint, request.ByteSize(), is_idempotent)
+    return Routing(deadline_s, request.is_forwarded, hint, request.ByteSize(), is_idempotent)
 
 
 def request_deadline_s(left_s: float | None) -> float:

@@ -61,7 +61,7 @@ def parse_shard_hint(value: str) -> ShardHint:
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class Routing:
     """The deadline and routing options of one request."""
 
     deadline_s: float
@@ -122,7 +122,7 @@ class Hold:
 Route = HostedShard | Forward | Hold | NotPrimary
 
 
-def choose_route(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> Route:
+def choose_route(found: HostedShard | Elsewhere, scope: Routing, node_id: str) -> Route:
     """Choose the route for a request. Pure."""
     primary, shard_id = found.primary, found.shard_id
     is_behind = scope.hint.shard_id == shard_id != 0 and scope.hint.epoch > found.epoch
@@ -177,7 +177,7 @@ class Router:
     async def route(
         self,
         key_hash: int,
-        scope: Scope,
+        scope: Routing,
         run_locally: Callable[[HostedShard], Awaitable[Response]],
         request: Any,
     ) -> Response:
@@ -213,7 +213,7 @@ class Router:
                     raise combine_retry_errors(earlier, error) from None
                 raise
 
-    async def _forward(self, route: Forward, scope: Scope, request: Any) -> Any:
+    async def _forward(self, route: Forward, scope: Routing, request: Any) -> Any:
         """Return the primary's response.
 
         If it is unreachable, wait for a shard change and return None. Raises NotPrimary if no change comes.
@@ -231,7 +231,7 @@ class Router:
         await self._hold(Hold(Wait.FOR_ASSIGNMENT, not_primary), scope)
         return None
 
-    async def _send(self, link: WorkerLink, hint: ShardHint, scope: Scope, request: Any) -> Any:
+    async def _send(self, link: WorkerLink, hint: ShardHint, scope: Routing, request: Any) -> Any:
         left_s = scope.deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0:
             raise Expired("deadline exceeded before the request could be forwarded")
@@ -249,7 +249,7 @@ class Router:
             response.answered_by = link.address
         return response
 
-    async def _hold(self, hold: Hold, scope: Scope) -> None:
+    async def _hold(self, hold: Hold, scope: Routing) -> None:
         """Wait for the next shard change. Raises `hold.error` on timeout."""
         match hold.wait:
             case Wait.UNTIL_DEADLINE:
@@ -259,7 +259,7 @@ class Router:
         if not await self._wait(scope, wait_s, hold.error):
             raise hold.error
 
-    async def _wait(self, scope: Scope, wait_s: float, error: CoordinatorError) -> bool:
+    async def _wait(self, scope: Routing, wait_s: float, error: CoordinatorError) -> bool:
         """Wait for a shard change and return False on timeout. Raises Overloaded if too many requests are held."""
         now_s = asyncio.get_running_loop().time()
         if scope.deadline_s <= now_s:

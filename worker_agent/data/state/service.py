@@ -46,7 +46,7 @@ from worker_agent.data.state.operations import (
     request_scope,
 )
 from worker_agent.data.state.pipeline import Pipeline
-from worker_agent.data.state.routing import Router, Scope, ShardHint, parse_shard_hint
+from worker_agent.data.state.routing import Router, Routing, ShardHint, parse_shard_hint
 
 OPERATIONS_MAX = 1_000
 DRAIN_TIMEOUT_S = 1.0
@@ -148,7 +148,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
     async def ListUsers(self, request: state_pb2.ListUsersRequest, context: Context) -> state_pb2.ListUsersResponse:
         """List a page of users from one shard."""
         return await self.core.list_users(
-            request, Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
+            request, Routing(request_deadline_s(context.time_remaining()), is_forwarded=True)
         )
 
     async def ExportUsers(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
@@ -169,7 +169,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             async for part in self.external.export(batch):
                 await send(part)
 
-        scope = Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
+        scope = Routing(request_deadline_s(context.time_remaining()), is_forwarded=True)
         with self.external.exporting() if self.external else nullcontext():
             await self.core.export_users(request.from_hash, scope, send_complete if self.external else send)
 
@@ -177,7 +177,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self, request: state_pb2.ImportUsersRequest, context: Context
     ) -> state_pb2.ImportUsersResponse:
         """Load backup data into a shard that is being restored."""
-        scope = Scope(
+        scope = Routing(
             request_deadline_s(context.time_remaining()), is_forwarded=True, size=request.ByteSize(), is_import=True
         )
         await self.core.import_users(request, scope, self.external.restore if self.external else None)
@@ -246,7 +246,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 
         return Operations(self.core, authorize)
 
-    async def _admit(self, request: Request, context: Context) -> Scope:
+    async def _admit(self, request: Request, context: Context) -> Routing:
         """Wait until a single call may start, and return its scope. Raises Forbidden, Overloaded or Expired."""
         if not isinstance(request, state_pb2.DescribeUserRequest) and (instance_id := instance_of(context)):
             self._check_grant(request, instance_id)
@@ -291,7 +291,7 @@ async def _without_hidden(
         yield request
 
 
-def _call_scope(request: Request, context: Context) -> Scope:
+def _call_scope(request: Request, context: Context) -> Routing:
     """Build a request's scope from the call's deadline and metadata."""
     hint = ShardHint()
     for name, value in context.invocation_metadata() or ():

@@ -22,7 +22,7 @@ from worker_agent.data.state.interface import HostedShard, ShardHost
 from worker_agent.data.state.limits import NEAR_SHARE, state_size, used_share
 from worker_agent.data.state.logs import read_totals
 from worker_agent.data.state.operations import request_deadline_s
-from worker_agent.data.state.routing import Scope
+from worker_agent.data.state.routing import Routing
 from worker_agent.data.storage.interface import Reader
 
 INTERVAL_S = 1.0
@@ -118,7 +118,7 @@ class Upkeep:
         for _ in range(SWEEPS_PER_PASS):  # A sweep that leaves trash marks the user again.
             if (totals := read_totals(_reader(shard), user)) is None or not totals.trash_ranges:
                 return
-            scope = Scope(request_deadline_s(None), is_forwarded=True)
+            scope = Routing(request_deadline_s(None), is_forwarded=True)
             await self._core.write(WriteRequest(user=user, sweeps_logs=True, include_hidden=True), scope)
 
 

@@ -6,10 +6,10 @@
 The file is a ring of frames. A frame is overwritten only after its records are durable in their stores.
 
 **Log tokens.** Each store has a random token, which changes in every transaction that appends to, truncates or resets
-its log. An entry is replayed only into a store that still has the entry's token. Old frames are therefore harmless:
-they cannot undo a truncation or change a replacement of the store, and replay never creates a store.
+its log. An entry is reapplied only to a store that still has the entry's token. Old frames are therefore harmless:
+they cannot undo a truncation or change a replacement of the store, and recovery never creates a store.
 
-**Corruption.** Replay skips invalid frames. A torn frame was never acknowledged. Any other loss leaves the affected
+**Corruption.** Recovery skips invalid frames. A torn frame was never acknowledged. Any other loss leaves the affected
 stores behind their high-water marks (files.py), so exactly those stores are reported as corrupt.
 """
 
@@ -39,7 +39,7 @@ _ENTRY = struct.Struct("<QIQI")
 _RECORD = struct.Struct("<QQqI")
 
 
-class Entry(NamedTuple):
+class RedoEntry(NamedTuple):
     """One append to one store."""
 
     shard_id: int
@@ -49,8 +49,8 @@ class Entry(NamedTuple):
     records: Sequence[LogRecord]
 
 
-def encode_frame(entries: Iterable[Entry]) -> bytes:
-    """Encode entries as one frame, which is replayed entirely or not at all."""
+def encode_frame(entries: Iterable[RedoEntry]) -> bytes:
+    """Encode entries as one frame, which is reapplied entirely or not at all."""
     parts = []
     for shard_id, token, applied, records in entries:
         parts.append(_ENTRY.pack(shard_id, token, applied, len(records)))
@@ -60,10 +60,10 @@ def encode_frame(entries: Iterable[Entry]) -> bytes:
     return _FRAME.pack(_MAGIC, len(body), xxh3_64_intdigest(body)) + body
 
 
-def read_entries(path: Path) -> dict[int, list[Entry]]:
+def read_entries(path: Path) -> dict[int, list[RedoEntry]]:
     """Return the entries of all valid frames by shard id, in no particular order. A missing file has none."""
     content = read_if_exists(path) or b""
-    entries: dict[int, list[Entry]] = {}
+    entries: dict[int, list[RedoEntry]] = {}
     offset = 0
     while 0 <= (offset := content.find(_MAGIC, offset)) <= len(content) - _FRAME.size:
         _, length, checksum = _FRAME.unpack_from(content, offset)
@@ -76,7 +76,7 @@ def read_entries(path: Path) -> dict[int, list[Entry]]:
     return entries
 
 
-def _decode_entries(body: memoryview) -> Iterator[Entry]:
+def _decode_entries(body: memoryview) -> Iterator[RedoEntry]:
     offset = 0
     while offset + _ENTRY.size <= len(body):
         shard_id, token, applied, count = _ENTRY.unpack_from(body, offset)
@@ -86,10 +86,10 @@ def _decode_entries(body: memoryview) -> Iterator[Entry]:
             sequence, epoch, time_ms, length = _RECORD.unpack_from(body, offset)
             offset += _RECORD.size + length
             records.append(LogRecord(sequence, epoch, time_ms, bytes(body[offset - length : offset])))
-        yield Entry(shard_id, token, applied, records)
+        yield RedoEntry(shard_id, token, applied, records)
 
 
-def select_replay(entries: Iterable[Entry], token: int, last: int) -> tuple[list[LogRecord], int]:
+def select_redo(entries: Iterable[RedoEntry], token: int, last: int) -> tuple[list[LogRecord], int]:
     """Return the records that continue a store's log after `last`, and the sequence known to have been applied."""
     current = [entry for entry in entries if token and entry.token == token]
     by_sequence = {record.sequence: record for entry in current for record in entry.records}

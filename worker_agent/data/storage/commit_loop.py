@@ -1,15 +1,15 @@
 """Group commit across all shards of a worker.
 
-Each turn writes the waiting appends of all stores to the commit log (commit_log.py) as one frame, with one thread
-hand-over and one sync. Appends that arrive meanwhile form the next turn. The records then stay in their stores' buffers
+Each tick writes the waiting appends of all stores to the commit log (commit_log.py) as one frame, with one thread
+hand-over and one sync. Appends that arrive meanwhile form the next tick. The records then stay in their stores' buffers
 (buffer.py), which are flushed in the background, oldest first.
 
 Invariants:
 1. A frame is overwritten or deleted only when every store with records in it has been flushed or has its own link to
    the file. The size of the log therefore also bounds the buffers' memory.
 2. A closed store does not depend on the shared file, so it can be inspected, split, moved or deleted on its own.
-   Closing flushes it, and `recover` replays the log after a crash. If either fails, the store gets a link to the file,
-   which it replays when it is next opened.
+   Closing flushes it, and `recover` redoes the log after a crash. If either fails, the store gets a link to the file,
+   which it redoes when it is next opened.
 3. A file that has failed or been linked is never written again. It is replaced once all stores are flushed.
 
 While the log is full or unavailable, stores append directly with a sync each.
@@ -28,7 +28,7 @@ from typing import NamedTuple, Protocol
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME, CommitLog, Entry, encode_frame, read_entries
+from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME, CommitLog, RedoEntry, encode_frame, read_entries
 from worker_agent.data.storage.files import link_commit_log, store_path
 from worker_agent.data.storage.interface import StoreFull
 from worker_agent.data.storage.pools import Pools
@@ -93,22 +93,22 @@ class CommitLoop:
         """Offset of the next frame. Offsets keep growing; the file position is the remainder by the ring size."""
         self._pins: dict[Committer, _Pin] = {}
         """Stores with unflushed writes, oldest first."""
-        self._waiting: list[tuple[Committer, Entry]] = []
+        self._waiting: list[tuple[Committer, RedoEntry]] = []
         self._deferred: OrderedDict[Callable[[], None], None] = OrderedDict()
-        self._next_turn: dict[Callable[[], None], None] = {}
+        self._next_tick: dict[Callable[[], None], None] = {}
         self._is_scheduled = False
         self._writing: asyncio.Future[None] | None = None
         self._flush_timer: asyncio.TimerHandle | None = None
 
     async def recover(self, settings: StoreSettings) -> None:
-        """Replay the previous process's log into its stores, unless that is already done. Raises OSError."""
+        """Reapply the previous process's log into its stores, unless that is already done. Raises OSError."""
         async with self._recovery_lock:
             if self._is_recovered:
                 return
             run = partial(self._loop.run_in_executor, self.pools.openings)
             entries = await self._loop.run_in_executor(self.pools.openings, read_entries, self._path)
-            replays = [run(_replay, self._path, each, settings) for each in entries.values()]
-            for error in await asyncio.gather(*replays, return_exceptions=True):
+            recoveries = [run(_redo, self._path, each, settings) for each in entries.values()]
+            for error in await asyncio.gather(*recoveries, return_exceptions=True):
                 if isinstance(error, BaseException):
                     raise error
             await self._create()
@@ -142,23 +142,23 @@ class CommitLoop:
             await asyncio.sleep(REPLACE_POLL_S)
         return self._deletions != deletions
 
-    # Turns
+    # Ticks
 
     def defer(self, callback: Callable[[], None]) -> None:
-        """Call `callback` soon, once. Any appends that it makes join the next turn."""
+        """Call `callback` soon, once. Any appends that it makes join the next tick."""
         self._deferred[callback] = None
         if not self._is_scheduled:
             self._schedule()
 
-    def defer_until_turn(self, callback: Callable[[], None]) -> None:
-        """Like `defer`, but wait for the sync in progress, so that the turn's records also share their frames."""
+    def defer_until_tick(self, callback: Callable[[], None]) -> None:
+        """Like `defer`, but wait for the sync in progress, so that the tick's records also share their frames."""
         if self._writing is None or not self._is_usable:
             self.defer(callback)
         else:
-            self._next_turn[callback] = None
+            self._next_tick[callback] = None
 
-    def append(self, committer: Committer, entry: Entry) -> bool:
-        """Add an append to the next turn. Returns False if the log is unavailable."""
+    def append(self, committer: Committer, entry: RedoEntry) -> bool:
+        """Add an append to the next tick. Returns False if the log is unavailable."""
         if self._is_usable:
             self._waiting.append((committer, entry))
             self._schedule()
@@ -169,9 +169,9 @@ class CommitLoop:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._tick)
 
-    def _turn(self) -> None:
+    def _tick(self) -> None:
         while self._deferred:
             self._isolate(self._deferred.popitem(last=False)[0])
         self._is_scheduled = False
@@ -186,7 +186,7 @@ class CommitLoop:
         except Exception as error:
             self._loop.call_exception_handler({"message": "internal error in a shard", "exception": error})
 
-    def _write(self, batch: Sequence[tuple[Committer, Entry]]) -> None:
+    def _write(self, batch: Sequence[tuple[Committer, RedoEntry]]) -> None:
         frame = encode_frame([entry for _, entry in batch])
         start = self._head if self._pins else 0
         if start % PAGE_BYTES + len(frame) % PAGE_BYTES > PAGE_BYTES:  # The sync would write one page more.
@@ -205,7 +205,7 @@ class CommitLoop:
         self._writing = self.pools.commits.run(self._file.write, start % self._log_bytes, frame)
         self._writing.add_done_callback(partial(self._on_written, batch))
 
-    def _on_written(self, batch: Sequence[tuple[Committer, Entry]], done: asyncio.Future[None]) -> None:
+    def _on_written(self, batch: Sequence[tuple[Committer, RedoEntry]], done: asyncio.Future[None]) -> None:
         self._writing = None
         if (error := done.exception()) is not None:
             _log.warning("cannot write the commit log; shards sync separately until it is replaced: %s", error)
@@ -216,8 +216,8 @@ class CommitLoop:
         for committer, _ in batch:
             self._isolate(committer.on_logged, error)
         self._flush_if_urgent()
-        self._deferred |= self._next_turn
-        self._next_turn.clear()
+        self._deferred |= self._next_tick
+        self._next_tick.clear()
         if self._waiting or self._deferred:
             self._schedule()  # Not at once, so that a backup sends its acks before it applies earlier records.
 
@@ -279,13 +279,13 @@ class CommitLoop:
                     self._path.unlink()
 
 
-def _replay(log_path: Path, entries: Sequence[Entry], settings: StoreSettings) -> None:
-    """Replay one shard's entries into its store, or link the log to the store if that fails. Raises OSError."""
+def _redo(log_path: Path, entries: Sequence[RedoEntry], settings: StoreSettings) -> None:
+    """Reapply one shard's entries to its store, or link the log to the store if that fails. Raises OSError."""
     path = store_path(log_path.parent, entries[0].shard_id)
     if not path.exists():
         return
     try:
         ShardStore(path, settings, entries).close(checkpoints=False)
     except (OSError, CoordinatorError) as error:
-        _log.warning("cannot replay the commit log into %s: %s", path, error)
+        _log.warning("cannot reapply the commit log to %s: %s", path, error)
         link_commit_log(log_path, path)

@@ -7,7 +7,7 @@ Each database has exactly one writing connection. The event loop reads through a
   is used for log records, epochs and the end of a copy.
 - NORMAL does not sync. It is used for applied and copied rows, which readers see immediately.
 
-After power loss, SQLite replays the WAL up to the first frame with a bad running checksum. It thus recovers a *prefix*
+After power loss, SQLite applies the WAL up to the first frame with a bad running checksum. It thus recovers a *prefix*
 of the commits that includes the last FULL one. A lost NORMAL commit loses its rows and its `applied` update together,
 so they are reapplied from the durable log records.
 

@@ -9,7 +9,7 @@
     7.sqlite-purged a link to the database that a purge replaces (purge.py); disposable
     7.sqlite-again  a WAL copy under construction (reopen.py); disposable
 
-**The high-water mark.** SQLite replays the WAL up to the first invalid frame and silently drops the rest. That is right
+**The high-water mark.** SQLite applies the WAL up to the first invalid frame and silently drops the rest. That is right
 for a torn write, but a flipped bit or a missing file would lose acknowledged records unnoticed. So after each durable
 operation the mark records the last sequence, the highest epoch, and whether the store is complete. It is written
 without a sync, which takes about a microsecond. It may be stale after power loss, but it never overstates what was
@@ -176,7 +176,7 @@ def publish(new_path: Path, path: Path) -> None:
         sync_file(descriptor)
     finally:
         os.close(descriptor)
-    # Remove the leftovers of an earlier store, or SQLite would replay its WAL into the new database.
+    # Remove the leftovers of an earlier store, or SQLite would apply its WAL to the new database.
     for suffix in ("wal", "shm", "mark", "log"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)

@@ -32,7 +32,7 @@ from coordinator.common.model.errors import CoordinatorError, CorruptData
 from worker_agent.data.replication import interface
 from worker_agent.data.replication.interface import Flushed, StoreDone, StoreFailed
 from worker_agent.data.storage.buffer import WriteBuffer, is_small_batch
-from worker_agent.data.storage.commit_log import Entry
+from worker_agent.data.storage.commit_log import RedoEntry
 from worker_agent.data.storage.commit_loop import CommitLoop
 from worker_agent.data.storage.database import SyncFailed
 from worker_agent.data.storage.interface import Reader, StoreFull, StoreStats
@@ -188,7 +188,7 @@ class StoreQueue:
         return self._stats
 
     def start(self) -> None:
-        """Run the queued operations, beginning in the commit loop's next turn."""
+        """Run the queued operations, beginning in the commit loop's next tick."""
         if self._chunk_reads or (self._running is None and (self._queued or self._wants_flush)):
             self._commits.defer(self._advance)
 
@@ -227,7 +227,9 @@ class StoreQueue:
         records, position = operation.records, self.buffer.position
         if not records or records[0].sequence != position.last + 1 or not is_small_batch(records):
             return False
-        if not self._commits.append(self, Entry(self.store.shard_id, self.store.log_token, position.applied, records)):
+        if not self._commits.append(
+            self, RedoEntry(self.store.shard_id, self.store.log_token, position.applied, records)
+        ):
             return False
         self._logging, self._running, self._writing_since = operation, self._loop.create_future(), self._loop.time()
         return True

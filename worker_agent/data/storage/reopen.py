@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory, sync_file
-from worker_agent.data.storage.commit_log import Entry
+from worker_agent.data.storage.commit_log import RedoEntry
 from worker_agent.data.storage.database import translate_errors
 from worker_agent.data.storage.files import sidecar_path
 from worker_agent.data.storage.interface import LogRecord
@@ -48,7 +48,7 @@ def reopen_store(store: ShardStore, logged: Sequence[LogRecord] = ()) -> ShardSt
         replace_file(sidecar_path(path, "again"), sidecar_path(path, "wal"))
         sync_directory(path.parent)
     last = before.last + len(logged)
-    reopened = ShardStore(path, store.settings, [Entry(store.shard_id, store.log_token, 0, logged)])
+    reopened = ShardStore(path, store.settings, [RedoEntry(store.shard_id, store.log_token, 0, logged)])
     try:
         recovered = reopened.position()
         if recovered.applied <= last < recovered.last:

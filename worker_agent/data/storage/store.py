@@ -36,7 +36,7 @@ from coordinator.common.model.keys import GENERATION_KEY
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file
 from worker_agent.data.storage.chunks import open_chunk, read_chunk
 from worker_agent.data.storage.codec import CURSOR_END, from_stored
-from worker_agent.data.storage.commit_log import Entry, read_entries, select_replay
+from worker_agent.data.storage.commit_log import RedoEntry, read_entries, select_redo
 from worker_agent.data.storage.database import (
     FORMAT_VERSION,
     UNPURGED_SCHEMA,
@@ -143,8 +143,10 @@ class ShardStore:
     Use it from one thread at a time. One other thread may use its reader, and any thread may call `read_chunk`.
     """
 
-    def __init__(self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS, logged: Sequence[Entry] = ()) -> None:
-        """Open an existing store of any shard, and replay its `logged` entries from the commit log.
+    def __init__(
+        self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS, logged: Sequence[RedoEntry] = ()
+    ) -> None:
+        """Open an existing store of any shard, and reapply its `logged` entries from the commit log.
 
         Raises FileNotFoundError, StoreInUse, CorruptData, StoreFull or OSError.
         """
@@ -170,7 +172,7 @@ class ShardStore:
             self._mark_file.close()
             raise
 
-    def _load(self, connection: sqlite3.Connection, logged: Sequence[Entry]) -> None:
+    def _load(self, connection: sqlite3.Connection, logged: Sequence[RedoEntry]) -> None:
         self._meta = read_meta(connection, self.path)
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
@@ -195,15 +197,15 @@ class ShardStore:
         self._logged = (0, 0)
         """Sequence and epoch of the last record that is durable only in the commit log."""
         link = sidecar_path(self.path, "log")
-        self._replay([*logged, *read_entries(link).get(self.shard_id, ())])
+        self._redo([*logged, *read_entries(link).get(self.shard_id, ())])
         self._compare_with_mark(connection)
         self._set_mark()
         if link.exists():
             link.unlink()
             sync_directory(self.path.parent)
 
-    def _replay(self, entries: Sequence[Entry]) -> None:
-        records, applied = select_replay(entries, self.log_token, self._last)
+    def _redo(self, entries: Sequence[RedoEntry]) -> None:
+        records, applied = select_redo(entries, self.log_token, self._last)
         applied = max(applied, min(self._mark_file.read_applied(self.log_token), self._last + len(records)))
         if records or applied > self._meta.applied:
             self._write(records, applied, keeps_tombstones=True)

@@ -15,7 +15,7 @@ from worker_agent.data.blobs.store import BlobRows
 from worker_agent.data.shards.upkeep import DiskUpkeep
 from worker_agent.data.state.core import StateCore
 from worker_agent.data.state.operations import CALL_TIMEOUT_S, request_deadline_s
-from worker_agent.data.state.routing import Scope
+from worker_agent.data.state.routing import Routing
 from worker_agent.data.state.writes import check_user
 from worker_agent.data.users.export import export_user
 from worker_agent.data.users.rows import erase_step
@@ -124,7 +124,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
                 raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
 
         check_user(request.user)
-        scope = Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
+        scope = Routing(request_deadline_s(context.time_remaining()), is_forwarded=True)
         user = request.user
         await self._core.send_snapshot(key_hash(user), scope, lambda snapshot, _: export_user(user, snapshot), send)
 

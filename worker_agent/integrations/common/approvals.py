@@ -7,9 +7,9 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Turn
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
 from worker_agent.integrations.common.steps import draw_token, idle
-from worker_agent.integrations.common.transcript import Transcript
+from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import Context
 
@@ -67,8 +67,8 @@ async def decide(
     approve: Approver,
     run: str,
     calls: Sequence[tuple[str, str, Any]],
-    turn: Turn | None,
-    transcript: Transcript | None,
+    turn: TurnLog | None,
+    transcript: ToolCallTracker | None,
 ) -> list[str | None]:
     """Ask about all calls at once, each given as its id, tool and arguments. Return None or a denial for each."""
 

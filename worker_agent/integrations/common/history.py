@@ -89,7 +89,7 @@ class MessageLog:
 
     async def read(self) -> tuple[list[Any], Json]:
         """Return all messages, oldest first, and the state. Open tool calls of unfinished turns are given results."""
-        turns: dict[object, Turn | None] = {}
+        turns: dict[object, TurnLog | None] = {}
         by_run: dict[str, str] = {}
         state: Json = {}
         pieces = defaultdict[str, list[str]](list)
@@ -105,7 +105,7 @@ class MessageLog:
                 case {"turn": str(name)}:
                     if run := entry.get("run"):
                         drop_unanswered(run)
-                        turns[name], by_run[run] = Turn(self), name
+                        turns[name], by_run[run] = TurnLog(self), name
                     if turn := turns.get(name):  # Or else the conversation was cleared while the turn ran.
                         turn.load(entry)
                         for key, value in entry.get("state", {}).items():
@@ -177,7 +177,7 @@ class MessageLog:
 
 
 @dataclass
-class Turn:
+class TurnLog:
     """The part of a log that belongs to one run of an agent. A replay rebuilds it by repeating the same calls."""
 
     log: MessageLog

@@ -23,8 +23,8 @@ from weakref import WeakKeyDictionary
 
 from worker_agent.errors import PermanentError, Throttled
 from worker_agent.integrations.common import snapshot
-from worker_agent.integrations.common.history import Json, Turn
-from worker_agent.integrations.common.transcript import Transcript
+from worker_agent.integrations.common.history import Json, TurnLog
+from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.runtime.replay.calls import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
@@ -32,12 +32,12 @@ from worker_agent.sdk.steps import Step
 
 T = TypeVar("T")
 
-START_TURNS = 50
+START_ITERATIONS = 50
 """The event-loop iterations that a failure waits, so that the other tool calls of the same model reply can start."""
 
 
 @dataclass
-class _Scope:
+class _ToolGroup:
     """The tools that run directly in a handler, or in one step."""
 
     idle: dict[object, int] = field(default_factory=dict)
@@ -51,8 +51,8 @@ class _Scope:
             self.waiters.pop().set()
 
 
-_scopes = WeakKeyDictionary[Context, _Scope]()
-_step_scope: ContextVar[_Scope | None] = ContextVar("scope", default=None)
+_scopes = WeakKeyDictionary[Context, _ToolGroup]()
+_step_scope: ContextVar[_ToolGroup | None] = ContextVar("scope", default=None)
 _tools: ContextVar[tuple[object, ...]] = ContextVar("enclosing tools", default=())
 
 
@@ -106,7 +106,7 @@ async def run_step(
     async def run() -> Any:
         async with _holding_failure(ctx):
             try:
-                with setting(_step_scope, _Scope()):
+                with setting(_step_scope, _ToolGroup()):
                     return await body()
             except (Exception, asyncio.CancelledError):
                 adapter.retract_output()
@@ -121,16 +121,16 @@ async def run_tool(
     place: object,
     body: Callable[[], Awaitable[Any]],
     shared: Shared,
-    turn: Turn | None,
+    turn: TurnLog | None,
     results: Callable[[Any], Json],
-    transcript: Transcript | None = None,
+    transcript: ToolCallTracker | None = None,
     shown: Callable[[Any], Json] = dict,
 ) -> Any:
     """Run a tool as a step, which also records its changes to the shared object, and its result in the conversation.
 
     Args:
-        results: Turns what `body` has returned into the argument of `Turn.report`.
-        shown: Turns it into the argument of `Transcript.entries`.
+        results: Turns what `body` has returned into the argument of `TurnLog.report`.
+        shown: Turns it into the argument of `ToolCallTracker.entries`.
     """
     applied, before = _scope(ctx).applied, None
     appends: Appends | None = None
@@ -223,7 +223,7 @@ async def _holding_failure(ctx: Context) -> AsyncIterator[None]:
     try:
         yield
     except (Exception, Throttled):
-        for _ in range(START_TURNS):
+        for _ in range(START_ITERATIONS):
             await asyncio.sleep(0)
         _scope(ctx).waiters.append(alone := asyncio.Event())
         with idle(ctx):
@@ -231,5 +231,5 @@ async def _holding_failure(ctx: Context) -> AsyncIterator[None]:
         raise
 
 
-def _scope(ctx: Context) -> _Scope:
-    return _step_scope.get() or _scopes.setdefault(ctx, _Scope())
+def _scope(ctx: Context) -> _ToolGroup:
+    return _step_scope.get() or _scopes.setdefault(ctx, _ToolGroup())

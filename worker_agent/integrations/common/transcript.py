@@ -13,7 +13,7 @@ FAILED = object()
 
 
 @dataclass
-class Transcript:
+class ToolCallTracker:
     """Tracks the tool calls that one run has added to the thread. A replay rebuilds it by repeating the same calls.
 
     A result is stored with its tool's step. Results without a step are taken from the next prompt.

@@ -36,10 +36,10 @@ from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.run import current_run, graph_owner
 from worker_agent.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.integrations.langgraph.storage import LOGS, Stored, change, current_adapter, recall
-from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, Thread
+from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, ThreadIndex
 from worker_agent.sdk.adapter import block_on
 
-_walked: ContextVar[Thread | None] = ContextVar("walked thread", default=None)
+_walked: ContextVar[ThreadIndex | None] = ContextVar("walked thread", default=None)
 
 
 class Checkpointer(BaseCheckpointSaver[int]):
@@ -179,7 +179,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints that have one of these run ids in their metadata, in all the user's threads."""
 
-        def select(thread: Thread) -> builtins.list[Row]:
+        def select(thread: ThreadIndex) -> builtins.list[Row]:
             rows = thread.checkpoints.values()
             return [row for row in rows if self._load(thread, row.refs[METADATA]).get("run_id") not in run_ids]
 
@@ -193,7 +193,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
         for thread_id in map(str, thread_ids):
             await (self.adelete_thread(thread_id) if strategy == "delete" else _keep(thread_id, self._latest))
 
-    def _latest(self, thread: Thread) -> builtins.list[Row]:
+    def _latest(self, thread: ThreadIndex) -> builtins.list[Row]:
         """Return the latest checkpoints, and the ancestors from which their `DeltaChannel`s are rebuilt."""
         kept = []
         for row in thread.latest.values():
@@ -203,13 +203,13 @@ class Checkpointer(BaseCheckpointSaver[int]):
                 kept.append(row := thread.checkpoints[row.namespace, row.info[0]])
         return kept
 
-    def _dump(self, thread: Thread, value: Any) -> Ref:
+    def _dump(self, thread: ThreadIndex, value: Any) -> Ref:
         return thread.pieces.add(self.serde.dumps_typed(value))
 
-    def _load(self, thread: Thread, ref: Ref) -> Any:
+    def _load(self, thread: ThreadIndex, ref: Ref) -> Any:
         return self.serde.loads_typed(thread.pieces.get(ref))
 
-    def _tuple(self, thread_id: str, thread: Thread, row: Row) -> CheckpointTuple:
+    def _tuple(self, thread_id: str, thread: ThreadIndex, row: Row) -> CheckpointTuple:
         values = {name: self._load(thread, ref) for name, ref in row.refs.items()}
         checkpoint, metadata = values.pop(CHECKPOINT), values.pop(METADATA)
         return CheckpointTuple(
@@ -291,13 +291,13 @@ async def _ids() -> list[str]:
     return [key.removeprefix(prefix) for key in await adapter.read(LOGS, partial(adapter.live.keys, prefix))]
 
 
-async def _read(thread_id: str) -> Thread:
+async def _read(thread_id: str) -> ThreadIndex:
     if (run := current_run.get()) and run.stored.id == thread_id:
         return run.thread
     return _walked.get() or await recall(thread_id)
 
 
-async def _write(thread_id: str, thread: Thread, rows: list[Row], finished: str) -> None:
+async def _write(thread_id: str, thread: ThreadIndex, rows: list[Row], finished: str) -> None:
     def with_pieces(stored: Stored) -> list[Row]:
         stored.thread.pieces.known |= thread.pieces.known
         return rows
@@ -319,7 +319,7 @@ async def _reset(name: str, thread_id: str, make: Callable[[Stored], list[Row] |
     await change(f"langgraph {name}", thread_id, None, make, is_reset=True)
 
 
-async def _keep(thread_id: str, select: Callable[[Thread], list[Row]]) -> None:
+async def _keep(thread_id: str, select: Callable[[ThreadIndex], list[Row]]) -> None:
     """Rewrite a thread with only the selected checkpoints and what they use."""
 
     def rewrite(stored: Stored) -> list[Row] | None:

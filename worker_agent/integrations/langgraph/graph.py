@@ -32,19 +32,19 @@ from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.approvals import together
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
-from worker_agent.integrations.langgraph.run import Run, claim, current_run
+from worker_agent.integrations.langgraph.run import GraphRun, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
 from worker_agent.integrations.langgraph.storage import Stored, change, current_adapter, load
 from worker_agent.integrations.langgraph.store import Store
 from worker_agent.integrations.langgraph.thread import Row
-from worker_agent.integrations.langgraph.transcript import Transcript, shown_call, with_thread_input
+from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call, with_thread_input
 from worker_agent.runtime.replay.calls import step_hint
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import block_on
 from worker_agent.sdk.context import Senders
 
 Graph = TypeVar("Graph", bound=Pregel[Any, Any, Any, Any])
-Source = Callable[[Run, Any, RunnableConfig], AsyncGenerator[Any]]
+Source = Callable[[GraphRun, Any, RunnableConfig], AsyncGenerator[Any]]
 
 _NOTHING: Any = object()
 _unlimited_loops = WeakSet[asyncio.AbstractEventLoop]()
@@ -93,7 +93,7 @@ def durable(graph: Graph, *, waits: bool = True, senders: Senders = "user", stre
 
 
 class _Durable(Pregel[Any, Any, Any, Any]):
-    """Runs each call of a graph as one `Run`, plus one for each resumption after an interrupt.
+    """Runs each call of a graph as one `GraphRun`, plus one for each resumption after an interrupt.
 
     Inside a run, as a subgraph or when one method calls another, it behaves like the original graph.
     """
@@ -107,7 +107,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             return await super().ainvoke(input, config, **options)
         invoke = partial(super().ainvoke, **_durably(options))
 
-        async def source(_: Run, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
+        async def source(_: GraphRun, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
             yield await invoke(input, config)
 
         if options.get("stream_mode", "values") != "values":
@@ -119,7 +119,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             return super().astream(input, config, **options)
         stream = partial(super().astream, **_durably(options))
 
-        def source(run: Run, input: Any, config: RunnableConfig) -> Any:
+        def source(run: GraphRun, input: Any, config: RunnableConfig) -> Any:
             modes = options.get("stream_mode") or self.stream_mode
             if "custom" in ([modes] if isinstance(modes, str) else modes):
                 runtime = _WatchedRuntime(store=self.store)
@@ -135,7 +135,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             raise InvalidRequest("a durable graph has no version='v3' events, which LangGraph deprecates; use astream")
         stream: Any = partial(super().astream_events, **_durably(options))
 
-        async def source(run: Run, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
+        async def source(run: GraphRun, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
             run_id = config["run_id"] = config.get("run_id") or UUID(run.id)
             async with aclosing(stream(input, config)) as events:
                 async for event in events:
@@ -178,7 +178,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             raise InvalidRequest("a durable graph runs inside a graph that is not; apply durable() to the outer graph")
         return patch_configurable(config, {"thread_id": address_of({"configurable": address})[0]})
 
-    async def _begin(self, config: RunnableConfig, input: Any, asked_by: str = "") -> Run:
+    async def _begin(self, config: RunnableConfig, input: Any, asked_by: str = "") -> GraphRun:
         """Return the run that an earlier attempt began here, or a new one. `asked_by` is the run that it resumes."""
         adapter, thread_id = current_adapter(), config["configurable"]["thread_id"]
         _lift_thread_limit()
@@ -193,13 +193,13 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                 return None
             if asked_by and not (latest and latest.id == asked_by):
                 raise stored.changed("by another task while this one waited for an answer, which is now void")
-            return [claim(run_id)]
+            return [run_marker(run_id)]
 
         await adapter.refuse_interruptions()
         shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
         run_id = await change("langgraph input", thread_id, shown, take)
         saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
-        return Run(await load(thread_id, is_fresh=False), run_id, saver.serde)
+        return GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
 
     async def _call(
         self, source: Source, input: Any, config: RunnableConfig | None, is_streaming: bool
@@ -209,7 +209,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             run = await self._begin(config, input, asked_by)
             if run.adapter.ctx.thread:
                 # A handler that reads the stream decides what to emit.
-                run.transcript = Transcript(run.adapter, self, self.emits_text and not is_streaming)
+                run.transcript = ThreadEventBuilder(run.adapter, self, self.emits_text and not is_streaming)
                 input = await with_thread_input(run.adapter, input)
             async with aclosing(
                 run.follow(partial(self._continue, source, run, input, config), is_streaming)
@@ -220,7 +220,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                 return
             config, input, asked_by = _at_latest(config), Command(resume=await _ask(run, self.senders)), run.id
 
-    async def _continue(self, source: Source, run: Run, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
+    async def _continue(self, source: Source, run: GraphRun, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
         """Run the graph, without the part of its input that an earlier attempt has stored."""
         rows = [row for row in run.resumed_rows if not row.namespace]
         if any(row.kind == "checkpoint" for row in rows):
@@ -238,7 +238,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             state = await self.aget_state(_at_latest(config))
             run.interrupts = [(each.id, each.value, _calls(run, each)) for each in state.interrupts]
 
-    async def _answer_by_id(self, run: Run, input: Command[Any], config: RunnableConfig) -> Command[Any] | None:
+    async def _answer_by_id(self, run: GraphRun, input: Command[Any], config: RunnableConfig) -> Command[Any] | None:
         """Address a resume value without an id to the pending interrupt, or a retry could give it to the next one."""
         if any(row.kind == "checkpoint" and not row.namespace for row in run.resumed_rows):
             return None
@@ -262,7 +262,7 @@ class _WatchedRuntime(Runtime[Any]):
         return merged.override(stream_writer=write)
 
 
-async def _ask(run: Run, senders: Senders) -> dict[str, Any]:
+async def _ask(run: GraphRun, senders: Senders) -> dict[str, Any]:
     """Wait for the answers to a run's interrupts. Each has its own signal, so a repeated answer does no harm."""
 
     async def ask(name: str, value: Any, calls: list[Any]) -> tuple[str, Any]:
@@ -294,7 +294,7 @@ def _actions(value: Any) -> list[Any]:
     return []
 
 
-def _calls(run: Run, interrupt: Any) -> list[Any]:
+def _calls(run: GraphRun, interrupt: Any) -> list[Any]:
     """Return the tool calls that an interrupt is about."""
     if not run.transcript:
         return []
@@ -304,7 +304,7 @@ def _calls(run: Run, interrupt: Any) -> list[Any]:
     return [each for each in run.transcript.calls if (each["name"], each["args"]) in asked]
 
 
-def _is_interrupted(run: Run) -> bool:
+def _is_interrupted(run: GraphRun) -> bool:
     latest = run.thread.latest.get("")
     return latest is not None and any(row.info[3] == INTERRUPT for row in run.thread.writes(latest))
 

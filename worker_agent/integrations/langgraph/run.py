@@ -30,16 +30,16 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import Suspended
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
-from worker_agent.integrations.langgraph.thread import Row, Thread, pack, unpack
-from worker_agent.integrations.langgraph.transcript import CALL_KEY, Transcript
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, pack, unpack
+from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
 from worker_agent.runtime.replay.calls import step_hint
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.sdk.adapter import Events
 
-current_run: ContextVar[Run | None] = ContextVar("graph run", default=None)
+current_run: ContextVar[GraphRun | None] = ContextVar("graph run", default=None)
 
-DRAIN_TURNS = 24
-"""Turns of the event loop within which a chunk passes through the queues of LangGraph and LangChain."""
+DRAIN_ITERATIONS = 24
+"""Event-loop iterations within which a chunk passes through the queues of LangGraph and LangChain."""
 _TUPLE, _EXCEPTION = "__tuple__", "__exception__"
 _MARK_DEPTH_MAX = 4
 _STEP_HINT = (
@@ -55,7 +55,7 @@ class _Chunk(NamedTuple):
     """The chunk is noted when any of these finishes. See `owners_of`."""
 
 
-class Run:
+class GraphRun:
     """One run of a graph in one attempt."""
 
     def __init__(self, stored: Stored, run_id: str, serde: SerializerProtocol) -> None:
@@ -64,17 +64,17 @@ class Run:
         self.serde = serde
         self.adapter = current_adapter()
         self.loop = asyncio.get_running_loop()
-        self.thread = Thread(stored.thread.pieces, stored.thread.rows)
+        self.thread = ThreadIndex(stored.thread.pieces, stored.thread.rows)
         """The stored thread, plus the rows that this attempt adds."""
-        claims = self.thread.find("run", "", run_id)
-        self.resumed_rows = self.thread.since(claims[0]) if claims else []
+        markers = self.thread.find("run", "", run_id)
+        self.resumed_rows = self.thread.since(markers[0]) if markers else []
         """The rows that earlier attempts have stored for this run."""
         self.has_replayed_chunks = False
         self.interrupts: list[tuple[str, Any, list[Any]]] = []
         """The ids, values and tool calls of the interrupts at which the run has ended."""
         self.asking: dict[str, Any] = {}
         """The tool calls that have raised interrupts, by interrupt id."""
-        self.transcript: Transcript | None = None
+        self.transcript: ThreadEventBuilder | None = None
         self.is_atomic = False
         """Whether the run cannot be continued half-way, so that all its rows are noted with its end."""
         self.tool_calls: set[asyncio.Future[None]] = set()
@@ -176,7 +176,7 @@ class Run:
             raise self.stored.changed("by another task since this one was stopped")
         # An earlier attempt stopped reading the stream, which released the thread.
         if not (self.thread.run.info and self.thread.run.info[0]):
-            await self.record([claim(self.id)])
+            await self.record([run_marker(self.id)])
         current_run.set(self)
         step_hint.set(_STEP_HINT)
         self._is_pulling.set()
@@ -261,7 +261,7 @@ class Run:
         files = await self.adapter.changed_files() if finished else []
         if self._is_streaming and finished:
             turns = 0
-            while turns < DRAIN_TURNS:
+            while turns < DRAIN_ITERATIONS:
                 turns = turns + 1 if self._is_pulling.is_set() else 0
                 await self._is_pulling.wait()
                 await asyncio.sleep(0)
@@ -327,7 +327,7 @@ class Run:
         await asyncio.shield(self._writing)
 
 
-def claim(run_id: str) -> Row:
+def run_marker(run_id: str) -> Row:
     """Return the row with which a run of this task locks its LangGraph thread; see storage.py."""
     adapter = current_adapter()
     return Row("run", "", run_id, [adapter.ctx.task_id, adapter.is_serial], {})

@@ -23,7 +23,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.langgraph.pieces import Pieces
-from worker_agent.integrations.langgraph.thread import Row, Thread, pack, unpack
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, pack, unpack
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter, LiveState
 from worker_agent.sdk.context import Context, current_context
@@ -81,7 +81,7 @@ class Stored:
         self.key = current_adapter().history_key(LOGS + thread_id) or ""
         """The state key of the log. Empty if the log is in the journal."""
         self.version = ""
-        self.thread = Thread(Pieces())
+        self.thread = ThreadIndex(Pieces())
         self.pieces: set[bytes] = set()
         """The hashes of the pieces that the log contains since its last reset."""
         self.reset_position = 0
@@ -119,7 +119,7 @@ class Stored:
     def _apply(self, text: str, position: Any) -> list[Row]:
         rows, pieces, is_reset = unpack(text)
         if is_reset:
-            self.thread, self.pieces, self.reset_position = Thread(self.thread.pieces), set(), position
+            self.thread, self.pieces, self.reset_position = ThreadIndex(self.thread.pieces), set(), position
         self.thread.pieces.known |= pieces
         self.thread.add(rows)
         self.pieces.update(pieces)
@@ -160,7 +160,7 @@ async def load(thread_id: str, *, is_fresh: bool = True) -> Stored:
     return stored
 
 
-async def recall(thread_id: str) -> Thread:
+async def recall(thread_id: str) -> ThreadIndex:
     """Return a thread, and journal its version. A replay returns the thread as it was at that version."""
     stored = _loaded.setdefault(current_adapter().ctx, {}).setdefault(thread_id, Stored(thread_id))
     version = await current_adapter().read(LOGS + thread_id, stored.read)

@@ -36,7 +36,7 @@ class Row(NamedTuple):
     refs: dict[str, Ref]
 
 
-class Thread:
+class ThreadIndex:
     """An index of rows. Their order counts, not that of the checkpoint ids, which come from the workers' clocks."""
 
     def __init__(self, pieces: Pieces, rows: Iterable[Row] = ()) -> None:

@@ -26,7 +26,7 @@ from langgraph._internal._constants import (
 from langgraph.errors import GraphInterrupt
 from langgraph.types import Command, Interrupt
 
-from worker_agent.integrations.langgraph.run import Run, current_run
+from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.transcript import CALL_KEY
 from worker_agent.runtime.replay.identity import digest
@@ -77,7 +77,7 @@ def call_key(tool_call: Any) -> str:
 class _Call:
     """One tool call of one LangGraph task."""
 
-    def __init__(self, run: Run, tool_call: Any, config: Any) -> None:
+    def __init__(self, run: GraphRun, tool_call: Any, config: Any) -> None:
         self._run = run
         self._tool_call = tool_call
         self._config = config

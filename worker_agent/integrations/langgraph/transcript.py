@@ -43,7 +43,7 @@ async def with_thread_input(adapter: Adapter, input: Any) -> Any:
     return input | {"messages": [*earlier, *map(AIMessage, said), last]} if said or files else input
 
 
-class Transcript:
+class ThreadEventBuilder:
     """Builds the thread events of one run in one attempt."""
 
     def __init__(self, adapter: Adapter, graph: Any, emits_text: bool) -> None:
@@ -80,7 +80,7 @@ class Node(AsyncCallbackHandler):
 
     run_inline = True
 
-    def __init__(self, transcript: Transcript, task: Any) -> None:
+    def __init__(self, transcript: ThreadEventBuilder, task: Any) -> None:
         self.answered: set[str] = set()
         """The ids of the tool calls whose results have been added to the thread."""
         self.added: list[BaseMessage] = []

@@ -31,7 +31,7 @@ from langgraph.types import Command, Send
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.history import shorten_prompt
 from worker_agent.integrations.langgraph.checkpointer import address_of, config_of
-from worker_agent.integrations.langgraph.run import Run
+from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.tools import call_key
 
@@ -43,7 +43,7 @@ _EDGES = (_BRANCH, "join:", TASKS)
 Write = tuple[str, Any]
 
 
-async def prepare(run: Run, loop: Any) -> None:
+async def prepare(run: GraphRun, loop: Any) -> None:
     """Check or complete the checkpoint that a `PregelLoop` is about to load."""
     settings, (_, namespace) = loop.checkpoint_config["configurable"], address_of(loop.checkpoint_config)
     wanted = settings.get("checkpoint_id")
@@ -66,12 +66,12 @@ async def prepare(run: Run, loop: Any) -> None:
         loop._first = complete_first
 
 
-def refuse(run: Run, difference: str) -> None:
+def refuse(run: GraphRun, difference: str) -> None:
     """Pause the task with NonDeterministic, because the graph no longer matches its stored thread."""
     run.adapter.fail(NonDeterministic(f"LangGraph thread {run.stored.id!r} {difference}; roll back, or restore it"))
 
 
-def _check(run: Run, nodes: Mapping[str, Any], channels: Mapping[str, Any], row: Row) -> None:
+def _check(run: GraphRun, nodes: Mapping[str, Any], channels: Mapping[str, Any], row: Row) -> None:
     missing = [each for each in _targets(run, row) if each not in channels and each not in nodes]
     for write in run.thread.writes(row):
         path, task_id, *_ = write.info
@@ -84,7 +84,7 @@ def _check(run: Run, nodes: Mapping[str, Any], channels: Mapping[str, Any], row:
         _check(run, graph.nodes, graph.channels, inner)
 
 
-def _targets(run: Run, row: Row) -> Iterator[str]:
+def _targets(run: GraphRun, row: Row) -> Iterator[str]:
     """Yield the edges and the nodes of `Send`s that a checkpoint or its finished nodes have triggered."""
     for name, ref in (*row.refs.items(), *((each.info[3], each.refs[VALUE]) for each in run.thread.writes(row))):
         if name == TASKS:
@@ -94,7 +94,7 @@ def _targets(run: Run, row: Row) -> Iterator[str]:
             yield name
 
 
-def _subgraphs(run: Run, nodes: Mapping[str, Any], row: Row) -> Iterator[tuple[Pregel[Any, Any, Any, Any], Row]]:
+def _subgraphs(run: GraphRun, nodes: Mapping[str, Any], row: Row) -> Iterator[tuple[Pregel[Any, Any, Any, Any], Row]]:
     """Yield the unfinished nodes that are graphs, each with its latest checkpoint."""
     finished = {each.info[1] for each in run.thread.writes(row) if each.info[2] >= 0}
     for namespace, inner in {
@@ -107,7 +107,7 @@ def _subgraphs(run: Run, nodes: Mapping[str, Any], row: Row) -> Iterator[tuple[P
             yield graph, inner
 
 
-async def _from_subgraphs(run: Run, saver: Any, nodes: Mapping[str, Any], row: Row) -> list[Write]:
+async def _from_subgraphs(run: GraphRun, saver: Any, nodes: Mapping[str, Any], row: Row) -> list[Write]:
     """Return what the unfinished subgraphs would write if they ended now."""
     writes: list[Write] = []
     for graph, inner in _subgraphs(run, nodes, row):
@@ -124,7 +124,7 @@ async def _from_subgraphs(run: Run, saver: Any, nodes: Mapping[str, Any], row: R
 
 
 def _complete(
-    run: Run, row: Row, channels: Mapping[str, Any], pending: list[Any], inherited: list[Write], input: Any
+    run: GraphRun, row: Row, channels: Mapping[str, Any], pending: list[Any], inherited: list[Write], input: Any
 ) -> set[str]:
     """Apply the finished work and the results of the open tool calls. Return the channels that have changed."""
     changed = set()
@@ -168,7 +168,7 @@ def _open_calls(messages: list[Any], added: Any) -> list[ToolCall]:
     return []
 
 
-def _outcome(run: Run, checkpoint: Row, key: str, call: ToolCall) -> list[Write]:
+def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[Write]:
     """Return the writes that give the model a result for a tool call that an earlier run left open."""
     rows = run.thread.since(checkpoint)
     own = [row for row in rows if row.kind in ("result", "answers") and row.id.endswith(call_key(call))]

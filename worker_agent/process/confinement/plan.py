@@ -17,7 +17,7 @@ from worker_agent.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.process.confinement import policy
 from worker_agent.process.restrictions import kernel
 from worker_agent.process.restrictions.paths import is_within, outermost, without_nested
-from worker_agent.process.temporary import claim_prefix
+from worker_agent.process.temporary import reset_prefix
 
 UNCONFINED = "handlers and cron jobs can read and change the worker's keys, data, configuration, memory and environment"
 
@@ -62,7 +62,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
     def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:
-        prefix = claim_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own))
+        prefix = reset_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own))
         return Confinement(tuple(options), tuple(variables.items()), tuple(gaps), prefix, tuple(secrets))
 
     if not settings.confine:

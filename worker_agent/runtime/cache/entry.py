@@ -12,14 +12,14 @@ _HEADER = struct.Struct("!QQ?")  # Version, expiry, and whether the value is com
 _CHECKSUM_BYTES = 4
 
 
-class Entry(NamedTuple):
+class CachedValue(NamedTuple):
     """A value as JSON, the version of its key when it was computed, and its expiry in Unix time."""
 
     text: str
     version: int
     expires_ms: int
 
-    def capped(self, now_ms: int, ttl_s: float) -> Entry:
+    def capped(self, now_ms: int, ttl_s: float) -> CachedValue:
         """Return a copy that lives for at most `ttl_s` more. Its life is never extended."""
         return self._replace(expires_ms=min(self.expires_ms, now_ms + round(1000 * ttl_s)))
 
@@ -31,11 +31,11 @@ class Entry(NamedTuple):
         return zlib.crc32(data).to_bytes(_CHECKSUM_BYTES) + data
 
     @staticmethod
-    def unpack(packed: bytes) -> Entry | None:
+    def unpack(packed: bytes) -> CachedValue | None:
         """Return the entry, or None if the data is corrupt."""
         checksum, data = packed[:_CHECKSUM_BYTES], packed[_CHECKSUM_BYTES:]
         if len(data) < _HEADER.size or zlib.crc32(data) != int.from_bytes(checksum):
             return None
         version, expires_ms, is_compressed = _HEADER.unpack_from(data)
         body = data[_HEADER.size :]
-        return Entry((zlib.decompress(body) if is_compressed else body).decode(), version, expires_ms)
+        return CachedValue((zlib.decompress(body) if is_compressed else body).decode(), version, expires_ms)

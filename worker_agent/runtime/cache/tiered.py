@@ -22,7 +22,7 @@ from cachetools import LRUCache
 
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
-from worker_agent.runtime.cache.entry import Entry
+from worker_agent.runtime.cache.entry import CachedValue
 from worker_agent.runtime.cache.private import disk_path
 from worker_agent.runtime.cache.stores import DiskStore, PostgresStore, RedisStore
 from worker_agent.runtime.cache.tier import Tier, UserTier
@@ -50,7 +50,7 @@ class Versions(Protocol):
 
 @dataclass(slots=True)
 class _MemoryEntry:
-    entry: Entry
+    entry: CachedValue
     trusted_until_s: float = -math.inf
     """A new entry is untrusted, because this process may have invalidated the key while the entry was on its way."""
 
@@ -153,7 +153,7 @@ class TieredCache:
     async def _read_tiers(self, key: str, version: int | None) -> str | None:
         """Return a valid value from the lower tiers, and promote it to those above."""
         for index, tier in enumerate(self._tiers if version is not None else ()):
-            entry = Entry.unpack(await tier.get(key) or b"")
+            entry = CachedValue.unpack(await tier.get(key) or b"")
             if entry and self._is_valid(entry, version):
                 await self._store(key, entry, self._tiers[:index])
                 self._count(tier.name)
@@ -213,7 +213,7 @@ class TieredCache:
         self._tune(tuning)
         return version
 
-    async def _store(self, key: str, entry: Entry, tiers: Sequence[Tier | UserTier]) -> None:
+    async def _store(self, key: str, entry: CachedValue, tiers: Sequence[Tier | UserTier]) -> None:
         now_ms = self._clock.wall_ms()
         self._remember(key, _MemoryEntry(entry.capped(now_ms, self._settings.memory_ttl_s)))
         for tier in tiers:
@@ -226,10 +226,10 @@ class TieredCache:
         if _weight(held) <= self._shared.memory.maxsize:
             self._shared.memory[key] = held
 
-    def _entry(self, text: str, version: int, ttl_s: float) -> Entry:
-        return Entry(text, version, self._clock.wall_ms() + round(1000 * ttl_s))
+    def _entry(self, text: str, version: int, ttl_s: float) -> CachedValue:
+        return CachedValue(text, version, self._clock.wall_ms() + round(1000 * ttl_s))
 
-    def _is_valid(self, entry: Entry, version: int | None) -> bool:
+    def _is_valid(self, entry: CachedValue, version: int | None) -> bool:
         return entry.version == version and entry.expires_ms > self._clock.wall_ms()
 
     def _tune(self, tuning: CacheTuning) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.runtime.metering.transcript import ATTACHMENT_TYPES
+from worker_agent.runtime.metering.prompts import ATTACHMENT_TYPES
 
 Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""

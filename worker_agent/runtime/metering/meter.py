@@ -29,9 +29,9 @@ from worker_agent.errors import Outage
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
 from worker_agent.runtime.metering.prices import Prices
+from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, PromptRecorder, cut, message_text
 from worker_agent.runtime.metering.reservations import holds_reservation, open_reservation
 from worker_agent.runtime.metering.spans import model_span
-from worker_agent.runtime.metering.transcript import LABEL_CHARS_MAX, Transcript, cut, message_text
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.resources import Resources
@@ -71,8 +71,8 @@ class Meter:
         return self.resources.get(Prices)
 
     @cached_property
-    def _transcript(self) -> Transcript:
-        return Transcript(self.resources.settings.llm.recorded_prompt_chars_max)
+    def _prompts(self) -> PromptRecorder:
+        return PromptRecorder(self.resources.settings.llm.recorded_prompt_chars_max)
 
     def check(self, request: ModelRequest) -> None:
         """Raise InvalidRequest if the model's name is invalid, or the caller has reserved for the call by hand."""
@@ -126,7 +126,7 @@ class Meter:
         await self._prices.load()
         most = self._prices.price(request, ModelResponse(Usage(request.input_tokens_max, 0, request.output_tokens_max)))
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
-        record, prefixes = self._transcript.describe(request)
+        record, prefixes = self._prompts.describe(request)
         reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)
         reservation_id = await open_reservation(self._runtime, self.replay, reserve, request.quota_wait_s)
         is_traced, failure = "opentelemetry.trace" in sys.modules, None
@@ -153,7 +153,7 @@ class Meter:
                 last = [replace(each, text=cut(each.text, LABEL_CHARS_MAX)) for each in record.prompt[-1:]]
                 record = replace(record, prompt=last, repeated_messages=0, repeated_from=0)
             else:
-                self._transcript.remember(record.number, prefixes)
+                self._prompts.remember(record.number, prefixes)
             ended = _ended(record, response, failure)
             try:
                 await self._settle(SettleTokens(reservation_id, self._prices.price(request, response), ended))
@@ -163,8 +163,8 @@ class Meter:
     async def record_cached(self, request: ModelRequest, response: ModelResponse) -> None:
         """Record a call that a cache has answered. It is free."""
         note_response(self.replay, response)
-        record, prefixes = self._transcript.describe(request)
-        self._transcript.remember(record.number, prefixes)
+        record, prefixes = self._prompts.describe(request)
+        self._prompts.remember(record.number, prefixes)
         await self._settle(SettleTokens("", Usage(), replace(_ended(record, response, None), is_cached=True)))
 
     def stop(self) -> None:

@@ -1,8 +1,8 @@
 """Match the calls of an attempt with the task's journal, and record new ones.
 
-A handler *claims* a journal entry by making the same call again, and then gets the recorded outcome.
+A handler *matches* a journal entry by making the same call again, and then gets the recorded outcome.
 
-The invariant: nothing new happens until the handler has claimed every ordered entry. A replay that cannot do so has had
+The invariant: nothing new happens until the handler has matched every ordered entry. A replay that cannot do so has had
 no effect, and its task is paused. journal.py decides which entries are ordered, and order.py when they return.
 """
 
@@ -42,7 +42,7 @@ from worker_agent.runtime.replay.journal import NOTES, PART, Journal, Record, Ro
 from worker_agent.runtime.replay.order import Order, settle
 from worker_agent.runtime.replay.output import Output, Position, to_ranges
 from worker_agent.runtime.replay.reads import Reads
-from worker_agent.runtime.replay.scopes import Scope
+from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.waits import Approvals, Pending, WaitEnd, Waits, Work
 from worker_agent.runtime.replay.writer import Writer
 from worker_agent.runtime.requests import (
@@ -75,7 +75,7 @@ CHARS_PER_ITEM = 64
 
 Logs = dict[str, list[str]]
 
-_current: ContextVar[tuple[Replay, Scope] | None] = ContextVar("scope", default=None)
+_current: ContextVar[tuple[Replay, CallScope] | None] = ContextVar("scope", default=None)
 _work: ContextVar[Work | None] = ContextVar("work", default=None)
 acts_for_handler = ContextVar("acts_for_handler", default=False)
 step_hint = ContextVar("step_hint", default="")
@@ -117,7 +117,7 @@ class Replay:
         self._is_shared = invocation.is_shared
         self._admitted_items = self._lazy_chars = 0
         self._logs = current_logs.get()
-        self._root = Scope(current_caller())
+        self._root = CallScope(current_caller())
         self._error: BaseException | None = None
         """An error that ends the attempt even if the handler catches it."""
         self._positions: WeakKeyDictionary[Any, Position] = WeakKeyDictionary()
@@ -142,16 +142,16 @@ class Replay:
         for entry in (*entries, *page):
             (self._output.load if entry.kind in ("output", "retraction") else steps.append)(entry)
         self.journal.load(steps)
-        for record in self.journal.unclaimed.values():
+        for record in self.journal.unmatched.values():
             if record.kind == "wake":
                 self.waits.consumed |= dict.fromkeys(record.details[1:2])
-        self.order.load(self.journal.unclaimed.values(), self.journal.last_number)
+        self.order.load(self.journal.unmatched.values(), self.journal.last_number)
         self._mute(self.is_behind)
 
     # Scopes
 
     @property
-    def scope(self) -> Scope:
+    def scope(self) -> CallScope:
         """The scope of the current code."""
         current = _current.get()
         scope = current[1] if current and current[0] is self else self._root
@@ -159,7 +159,7 @@ class Replay:
             return scope
         if name not in scope.parts:
             path = f"{scope.path}{PART}{digest(name)}"
-            scope.parts[name] = Scope(scope.owner, scope, scope.name, path, path, is_covered=True)
+            scope.parts[name] = CallScope(scope.owner, scope, scope.name, path, path, is_covered=True)
             self._output.restart_step(path)
         return scope.parts[name]
 
@@ -178,9 +178,9 @@ class Replay:
         return self._enter(self._root)
 
     async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
-        """Run a cache loader in its own scope, whose entries a replay does not have to claim."""
+        """Run a cache loader in its own scope, whose entries a replay does not have to match."""
         scope = self.scope
-        with self._enter(Scope(current_caller(), scope, name, scope.next_path(digest(name)), scope.step, True)):
+        with self._enter(CallScope(current_caller(), scope, name, scope.next_path(digest(name)), scope.step, True)):
             value = await function()
             self.check()
             return value
@@ -201,7 +201,7 @@ class Replay:
         return take_output
 
     @contextmanager
-    def _enter(self, scope: Scope) -> Iterator[None]:
+    def _enter(self, scope: CallScope) -> Iterator[None]:
         self._position()
         tokens: tuple[Any, ...] = (
             _current.set((self, scope)),
@@ -307,7 +307,7 @@ class Replay:
 
     # Calls
 
-    def _begin(self, kind: EntryKind, scope: Scope, path: str, name: str, role: Role) -> Record:
+    def _begin(self, kind: EntryKind, scope: CallScope, path: str, name: str, role: Role) -> Record:
         self.check()
         # A wait stays ordered even in a `covered` block, because its commit point follows it.
         is_covered = scope.is_covered or (self.covers and kind in ("step", "read"))
@@ -319,12 +319,12 @@ class Replay:
         self, call: Record, execute: Callable[[], Awaitable[Any]], decode: Callable[[Record, str], Any]
     ) -> Any:
         """Replay a call's entry through `decode` if it has one. Otherwise run `execute`, which must call `_end`."""
-        recorded = self.journal.unclaimed.pop(call.path, None)
+        recorded = self.journal.unmatched.pop(call.path, None)
         is_cancelled = recorded is not None and recorded.is_cancellation
         self.order.open_calls += 1
         try:
             if recorded and not is_cancelled:
-                return await self._claim(recorded, decode)
+                return await self._match(recorded, decode)
             if recorded:  # The call was cancelled last time, so allow for the same timeout to pass again.
                 self.order.allow(max(0, recorded.finished_ms - recorded.started_ms) / 1000)
             try:
@@ -349,7 +349,7 @@ class Replay:
         finally:
             self.order.open_calls -= 1
 
-    async def _claim(self, record: Record, decode: Callable[[Record, str], Any]) -> Any:
+    async def _match(self, record: Record, decode: Callable[[Record, str], Any]) -> Any:
         value = None
 
         async def load() -> None:
@@ -357,7 +357,7 @@ class Replay:
             if record.kind != "failure":
                 value = decode(record, await self.loaded(record))
 
-        await self.order.turn(record, load())
+        await self.order.wait_in_order(record, load())
         if record.kind in ("step", "failure"):
             await self.files.replay(record.name, record.details)
         if record.output:
@@ -380,7 +380,7 @@ class Replay:
             call.is_ordered, call.began = False, 0
         call.finished_ms = call.finished_ms or _now_ms()
         self.order.add(self.journal.add(call))
-        await self.order.turn(call, write and write())
+        await self.order.wait_in_order(call, write and write())
 
     def _may_overtake(self, call: Record) -> bool:
         """Return whether a new call may run during the replay."""
@@ -455,9 +455,9 @@ class Replay:
 
         async def execute() -> Any:
             if self.order.is_replaying and path not in self.journal.unfinished and not self._may_overtake(call):
-                is_changed = any(each.name == call.name for each in self.unclaimed_steps())
+                is_changed = any(each.name == call.name for each in self.unmatched_steps())
                 await self.order.catch_up(f"calls step {call.name!r}{' with other inputs or code' * is_changed}")
-            step = Scope(caller, scope, call.name, path, path, not call.is_ordered)
+            step = CallScope(caller, scope, call.name, path, path, not call.is_ordered)
             async with self.working(call.name, identity.role):
                 value = await self._run(call, step, function, may_change_files)
                 text, value = result_type.store(value, f"the result of step {call.name!r}", VALUE_BYTES_MAX)
@@ -508,7 +508,7 @@ class Replay:
         """The innermost step in flight around the current code."""
         return _work.get()
 
-    async def _run(self, call: Record, step: Scope, function: Callable[[], Awaitable[Any]], has_files: bool) -> Any:
+    async def _run(self, call: Record, step: CallScope, function: Callable[[], Awaitable[Any]], has_files: bool) -> Any:
         self._output.restart_step(step.path)
         if self._output.unsent and not self.order.is_replaying:
             await self.writer.flush_output()
@@ -546,18 +546,18 @@ class Replay:
 
     def peek(self, identity: Identity) -> Record | None:
         """Return the result that `step` would replay if it were called now."""
-        record = self.journal.unclaimed.get(self.scope.peek_path(identity.digest))
+        record = self.journal.unmatched.get(self.scope.peek_path(identity.digest))
         return record if record and record.kind == "step" else None
 
-    def unclaimed_steps(self) -> list[Record]:
+    def unmatched_steps(self) -> list[Record]:
         """Return the results that this attempt has not asked for yet."""
-        return [each for each in self.journal.unclaimed.values() if each.kind == "step"]
+        return [each for each in self.journal.unmatched.values() if each.kind == "step"]
 
     def reopen(self, record: Record) -> None:
-        """Drop a step's entry so that it runs again. Later entries need no claim, because its result will differ."""
-        later = [each for each in self.journal.unclaimed.values() if each.began >= record.number]
+        """Drop a step's entry so that it runs again. Later entries need no match, because its result will differ."""
+        later = [each for each in self.journal.unmatched.values() if each.began >= record.number]
         self.journal.revise([record.number], [each.number for each in later])
-        self.order.release([self.journal.unclaimed.pop(record.path), *later])
+        self.order.release([self.journal.unmatched.pop(record.path), *later])
 
     async def wait(
         self,
@@ -634,7 +634,7 @@ class Replay:
         """The end of the task's output, as JSON values."""
         return self._output.last
 
-    # Recorded values that a replay does not have to claim
+    # Recorded values that a replay does not have to match
 
     async def recall(self, name: str) -> Any:
         """Return what was given to `remember`, or None."""
@@ -690,7 +690,7 @@ class Replay:
     async def notes(self, topic: str) -> list[str]:
         """See `Adapter.notes`."""
         texts: list[str] = []
-        while record := self.journal.unclaimed.pop(f"{NOTES}{topic}/{len(texts)}", None):
+        while record := self.journal.unmatched.pop(f"{NOTES}{topic}/{len(texts)}", None):
             texts.append(await self.loaded(record))
         return texts
 
@@ -733,8 +733,8 @@ class Replay:
         """See `Context.commit`."""
         self.refuse_in_step("calls ctx.commit", "call it after the step")
         self._require_own_task("ctx.commit")
-        if record := self.journal.unclaimed.pop(path := self._root.next_path("commit"), None):
-            await self.order.turn(record)
+        if record := self.journal.unmatched.pop(path := self._root.next_path("commit"), None):
+            await self.order.wait_in_order(record)
             self.check()
             return
         await self.order.catch_up("calls ctx.commit")
@@ -813,7 +813,7 @@ class Replay:
         if not self.changes.is_empty:
             await self._verify()
         await self.waits.finish()
-        self._output.retract_unclaimed()
+        self._output.retract_unmatched()
         self.journal.unsent = [each for each in self.journal.unsent if each.role != "read" and each.kind != "value"]
         await self.writer.flush()
 

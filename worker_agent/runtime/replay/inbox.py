@@ -104,7 +104,7 @@ class Inbox:
 
         async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
             # Another branch may not have replayed its take yet.
-            texts = [await replay.loaded(each) for each in self._unclaimed_takes()]
+            texts = [await replay.loaded(each) for each in self._unmatched_takes()]
             recorded = (key for each in texts for key in json.loads(each)["messages"])
             known_ids = [*self.known_ids, *(key for key in recorded if key not in recorded_ids)]
             # Older ids have been committed, so they have left the line.
@@ -118,7 +118,7 @@ class Inbox:
         if (entry := replay.peek(identity)) and not replay.is_behind:
             recorded = json.loads(await replay.loaded(entry))
             ids = list(recorded["messages"])
-            is_reopened = recorded["restarts"] < restarts and self._unclaimed_takes() == [entry]
+            is_reopened = recorded["restarts"] < restarts and self._unmatched_takes() == [entry]
             if ids or is_reopened:
                 revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
                 if is_reopened or set(revised["messages"]) != set(ids):
@@ -135,8 +135,8 @@ class Inbox:
         self._taken_at = replay.commits_passed
         return taken
 
-    def _unclaimed_takes(self) -> list[Record]:
-        return [each for each in self._replay.unclaimed_steps() if each.name.startswith(STEP_NAME)]
+    def _unmatched_takes(self) -> list[Record]:
+        return [each for each in self._replay.unmatched_steps() if each.name.startswith(STEP_NAME)]
 
     @asynccontextmanager
     async def step(self, has_effect: bool = True) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:

@@ -1,11 +1,11 @@
-"""The entries of a task's step log, and which of them a replay must claim. Pure.
+"""The entries of a task's step log, and which of them a replay must match. Pure.
 
 An entry's *path* identifies its call: the path of the enclosing step, the call's digest, and its occurrence among equal
 calls. Entries are numbered as they end. Each also has the number of the last one that had been returned when its call
 began, so the journal shows which calls may depend on which.
 
 The log is only appended to. A `revision` entry drops earlier entries, or *releases* them: a replay may still use a
-released entry, but does not have to claim it.
+released entry, but does not have to match it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Record:
     began: int = 0
     number: int = 0
     is_ordered: bool = False
-    """Whether a replay must claim it, in the recorded order. Otherwise it is used only if the same call is made."""
+    """Whether a replay must match it, in the recorded order. Otherwise it is used only if the same call is made."""
     output: list[list[int]] = field(default_factory=list)
     details: list[Any] = field(default_factory=list)
     """A step's `FileChanges`. For the end of a wait, its signal's name, id and sender, or its task's id."""
@@ -77,12 +77,12 @@ class Journal:
     """What earlier attempts have recorded, and what this one has not written yet."""
 
     def __init__(self) -> None:
-        self.unclaimed: dict[str, Record] = {}
-        """The entries of earlier attempts that the handler has not claimed yet, by path, oldest first."""
+        self.unmatched: dict[str, Record] = {}
+        """The entries of earlier attempts that the handler has not matched yet, by path, oldest first."""
         self.values: dict[str, Record] = {}
         """The entries from `Replay.remember`, by name."""
         self.unfinished: set[str] = set()
-        """The paths of the steps that a replay must enter to claim the entries inside."""
+        """The paths of the steps that a replay must enter to match the entries inside."""
         self.unsent: list[Record] = []
         self.last_number = 0
         self.commits = 0
@@ -151,12 +151,12 @@ class Journal:
 
     def _index(self, records: Iterable[Record]) -> None:
         for record in records:
-            self.unclaimed.pop(record.path, None)
-            (self.values if record.kind == "value" else self.unclaimed)[record.path] = record
-        for record in self.unclaimed.values():
+            self.unmatched.pop(record.path, None)
+            (self.values if record.kind == "value" else self.unmatched)[record.path] = record
+        for record in self.unmatched.values():
             if record.is_ordered:
                 ancestors = list(_ancestors(record.path))
-                record.is_ordered = not any(each in self.unclaimed for each in ancestors)
+                record.is_ordered = not any(each in self.unmatched for each in ancestors)
                 self.unfinished.update(ancestors if record.is_ordered else ())
 
     def add(self, record: Record) -> Record:

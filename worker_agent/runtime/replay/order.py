@@ -1,11 +1,11 @@
 """Return calls to the handler one at a time, so that a replay can repeat what concurrent branches have observed.
 
-1. A call returns after all that were recorded before it, and `TURNS` event-loop iterations after the last of them.
-2. In a replay, it also waits until the handler has claimed every call that had begun by then. Otherwise the winner of a
+1. A call returns after all that were recorded before it, and `ITERATIONS` event-loop iterations after the last of them.
+2. In a replay, it also waits until the handler has matched every call that had begun by then. Otherwise the winner of a
    race could cancel a branch before that branch has reached its call.
 3. A call without an entry waits until all entries have been returned.
 
-The timer (`patience_s`) never changes a result. It only detects that the handler is blocked on an unclaimed entry.
+The timer (`patience_s`) never changes a result. It only detects that the handler is blocked on an unmatched entry.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from functools import partial
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.journal import Record
 
-TURNS = 16
+ITERATIONS = 16
 """Enough for a result to pass through a few levels of `gather`, `wait` or queues."""
 
 
 async def settle() -> None:
     """Let the handler's branches react to what has just happened."""
-    for _ in range(TURNS):
+    for _ in range(ITERATIONS):
         await asyncio.sleep(0)
 
 
@@ -34,7 +34,7 @@ class Order:
     def __init__(
         self, branches: Branches, on_commit: Callable[[Record], None], on_stuck: Callable[[Record, str], None]
     ) -> None:
-        """`on_commit` gets each replayed commit point. `on_stuck` gets an unclaimed entry, and what ran instead."""
+        """`on_commit` gets each replayed commit point. `on_stuck` gets an unmatched entry, and what ran instead."""
         self.returned = 0
         """The number of the last call that has returned."""
         self.open_calls = 0
@@ -46,21 +46,21 @@ class Order:
         self._on_stuck = on_stuck
         self._loop = asyncio.get_running_loop()
         self._queue: OrderedDict[Record, asyncio.Future[None] | bool] = OrderedDict()
-        """The calls in the order of their return. The value is a future while the caller waits for its turn. Otherwise
+        """The calls in the order of their return. The value is a future while the caller waits to return. Otherwise
         it is True if no caller is needed, and False if the caller has not arrived yet."""
-        self._unclaimed: OrderedDict[Record, None] = OrderedDict()
-        """The entries that the handler has not claimed, in the order in which their calls began."""
+        self._unmatched: OrderedDict[Record, None] = OrderedDict()
+        """The entries that the handler has not matched, in the order in which their calls began."""
         self._last_loaded = 0
         self._new_calls: dict[asyncio.Future[None], str] = {}
         self._waiting = 0
-        self._turns_left = 0
+        self._iterations_left = 0
         self._timer: asyncio.TimerHandle | asyncio.Future[None] | None = None
 
     def load(self, records: Iterable[Record], last_number: int) -> None:
-        """Queue the entries of earlier attempts. The commit point of a wait needs no claim, as it follows its start."""
+        """Queue the entries of earlier attempts. The commit point of a wait needs no match, as it follows its start."""
         self._queue.update((each, each.kind == "commit" and not each.name) for each in records if each.is_ordered)
-        unclaimed = (each for each, may_pass in self._queue.items() if not may_pass)
-        self._unclaimed.update(dict.fromkeys(sorted(unclaimed, key=lambda each: each.began)))
+        unmatched = (each for each, may_pass in self._queue.items() if not may_pass)
+        self._unmatched.update(dict.fromkeys(sorted(unmatched, key=lambda each: each.began)))
         self._last_loaded = last_number
         self._advance()
 
@@ -72,32 +72,32 @@ class Order:
     @property
     def is_idle(self) -> bool:
         """Whether the handler has reacted to every call that has ended."""
-        return not self._queue and not self._turns_left
+        return not self._queue and not self._iterations_left
 
     def add(self, record: Record) -> None:
-        """Queue a call that has just ended. If it is ordered, call `turn` next."""
+        """Queue a call that has just ended. If it is ordered, call `wait_in_order` next."""
         if record.is_ordered:
             self._queue[record] = False
         elif not self.is_replaying:
             self.returned = record.number
 
     def release(self, records: Iterable[Record]) -> None:
-        """Remove unclaimed entries from the order, so that the replay no longer waits for them."""
+        """Remove unmatched entries from the order, so that the replay no longer waits for them."""
         for record in records:
             record.is_ordered = False
             self._queue.pop(record, None)
-            self._unclaimed.pop(record, None)
+            self._unmatched.pop(record, None)
         self._advance()
 
-    async def turn(self, record: Record, prepare: Awaitable[object] | None = None) -> None:
-        """Claim a call, await what it needs before it can return, and then wait for its turn."""
-        self._unclaimed.pop(record, None)
+    async def wait_in_order(self, record: Record, prepare: Awaitable[object] | None = None) -> None:
+        """Match a call, await what it needs before it can return, and then wait for the calls before it."""
+        self._unmatched.pop(record, None)
         try:
             if prepare:
                 await prepare
             if record not in self._queue:
                 return
-            if len(self._queue) == 1 and not self._turns_left and record.number > self._last_loaded:
+            if len(self._queue) == 1 and not self._iterations_left and record.number > self._last_loaded:
                 self._pass(record)
                 return
             future = self._queue[record] = self._loop.create_future()
@@ -131,11 +131,11 @@ class Order:
         self.close()
 
     def _advance(self) -> None:
-        if self._turns_left:
+        if self._iterations_left:
             return
         if self._queue:
             head, state = next(iter(self._queue.items()))
-            if self._unclaimed and (missing := next(iter(self._unclaimed))).began < head.number:
+            if self._unmatched and (missing := next(iter(self._unmatched))).began < head.number:
                 if not self._timer and (self._waiting or self._new_calls):
                     self._timer = self._loop.call_later(self.patience_s, self._expire, missing)
                 return
@@ -161,20 +161,20 @@ class Order:
             self._settle()
 
     def _settle(self) -> None:
-        if not self._turns_left:
-            self._loop.call_soon(self._count_turn)
-        self._turns_left = TURNS
+        if not self._iterations_left:
+            self._loop.call_soon(self._count_iteration)
+        self._iterations_left = ITERATIONS
 
-    def _count_turn(self) -> None:
-        self._turns_left -= 1
-        if self._turns_left:
-            self._loop.call_soon(self._count_turn)
+    def _count_iteration(self) -> None:
+        self._iterations_left -= 1
+        if self._iterations_left:
+            self._loop.call_soon(self._count_iteration)
         else:
             self._advance()
 
     def _expire(self, missing: Record, has_lingered: bool = False) -> None:
         self._timer = None
-        if missing not in self._unclaimed or not (self._waiting or self._new_calls):
+        if missing not in self._unmatched or not (self._waiting or self._new_calls):
             self._advance()
         elif has_lingered or not self.linger:
             self._on_stuck(missing, self.difference())
@@ -187,12 +187,12 @@ class Order:
             self._expire(missing, has_lingered=True)
 
     def difference(self) -> str:
-        """Say what the handler does instead of claiming the next entry."""
+        """Say what the handler does instead of matching the next entry."""
         return next(iter(self._new_calls.values()), "goes on to a later call")
 
     def first_missing(self) -> Record | None:
         """Return the entry that blocked calls are waiting for, if any."""
-        return next(iter(self._unclaimed), None) if self._waiting or self._new_calls else None
+        return next(iter(self._unmatched), None) if self._waiting or self._new_calls else None
 
     def close(self) -> None:
         """Stop the timer."""

@@ -39,7 +39,7 @@ class Output:
         self._values: dict[int, str] = {}
         """The values of earlier attempts, including retracted ones."""
         self._copies: dict[int, int] = {}
-        self._unclaimed: set[int] = set()
+        self._unmatched: set[int] = set()
         """The indexes of earlier attempts' values that are neither retracted nor reproduced by this attempt yet."""
         self._by_step: defaultdict[str, list[int]] = defaultdict(list)
         self._outside_steps: defaultdict[str, deque[int]] = defaultdict(deque)
@@ -48,10 +48,10 @@ class Output:
         """Load the next output or retraction entry of the earlier attempts."""
         self._count += 1
         if entry.kind == "retraction":
-            self._unclaimed.difference_update(json.loads(entry.value))
+            self._unmatched.difference_update(json.loads(entry.value))
             return
         self._values[self._count] = entry.value
-        self._unclaimed.add(self._count)
+        self._unmatched.add(self._count)
         if entry.key.startswith("="):
             self._copies[int(entry.key[1:])] = self._count
         elif entry.key:
@@ -64,8 +64,8 @@ class Output:
         self.last.append(value)
         candidates = None if step else self._outside_steps.get(value)
         while candidates:
-            if self._can_claim(position, index := candidates.popleft()):
-                self._claim(position, [index])
+            if self._can_match(position, index := candidates.popleft()):
+                self._match(position, [index])
                 return index
             self._retract([index])
         return self._append(position, step, value)
@@ -74,8 +74,8 @@ class Output:
         """Keep the output of a completed step, or restore it if it is retracted or out of order."""
         self.last.extend(self._values.get(each, "") for each in originals)
         indexes = [self._copies.get(each, each) for each in originals]
-        if all(self._can_claim(position, each) for each in indexes):
-            self._claim(position, indexes)
+        if all(self._can_match(position, each) for each in indexes):
+            self._match(position, indexes)
             return
         self._retract(indexes)
         for original in originals:
@@ -86,32 +86,32 @@ class Output:
         self._retract(self._by_step.pop(step, ()))
 
     def retract_emitted(self, indexes: set[int]) -> None:
-        """Retract values that this attempt has emitted or claimed."""
-        self._unclaimed |= indexes
+        """Retract values that this attempt has emitted or matched."""
+        self._unmatched |= indexes
         self._retract(indexes)
 
-    def retract_unclaimed(self) -> None:
+    def retract_unmatched(self) -> None:
         """Retract all output of earlier attempts that this one has not reproduced."""
-        if self._unclaimed:
-            self._retract(self._unclaimed)
+        if self._unmatched:
+            self._retract(self._unmatched)
 
-    def _can_claim(self, position: Position, index: int) -> bool:
-        return index in self._unclaimed and index > max(position.index, self._newest if position.is_main else 0)
+    def _can_match(self, position: Position, index: int) -> bool:
+        return index in self._unmatched and index > max(position.index, self._newest if position.is_main else 0)
 
-    def _claim(self, position: Position, indexes: list[int]) -> None:
-        self._unclaimed.difference_update(indexes)
+    def _match(self, position: Position, indexes: list[int]) -> None:
+        self._unmatched.difference_update(indexes)
         position.index = max(indexes, default=position.index)
 
     def _append(self, position: Position, key: str, value: str) -> int:
         if position.is_main:  # Whatever the handler reproduces from here on belongs after this value.
-            self.retract_unclaimed()
+            self.retract_unmatched()
         self.unsent.append(JournalEntry("output", key, value=value))
         position.index = self._newest = self._count = self._count + 1
         return self._count
 
     def _retract(self, candidates: Iterable[int]) -> None:
-        indexes = sorted(self._unclaimed.intersection(candidates))
-        self._unclaimed.difference_update(indexes)
+        indexes = sorted(self._unmatched.intersection(candidates))
+        self._unmatched.difference_update(indexes)
         for start in range(0, len(indexes), RETRACTION_INDEXES_MAX):
             part = indexes[start : start + RETRACTION_INDEXES_MAX]
             self.unsent.append(JournalEntry("retraction", value=json.dumps(part)))

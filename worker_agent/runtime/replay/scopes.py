@@ -9,18 +9,18 @@ from worker_agent.errors import Throttled
 
 
 @dataclass(eq=False, slots=True)
-class Scope:
+class CallScope:
     """The handler, a step or a loader. Each has its own call counters, so skipping one renumbers no other's calls."""
 
     owner: object
     """The asyncio task or thread that entered it."""
-    parent: Scope | None = None
+    parent: CallScope | None = None
     name: str = ""
     path: str = ""
     step: str = ""
     """The path of the innermost step. It differs from `path` in a cache loader."""
     is_covered: bool = False
-    """Whether a replay may skip it unfinished, so that the entries inside need no claim."""
+    """Whether a replay may skip it unfinished, so that the entries inside need no match."""
     occurrences: dict[str, int] = field(default_factory=dict)
     opaque_callers: dict[str, object] = field(default_factory=dict)
     throttles: list[Throttled] = field(default_factory=list)
@@ -29,11 +29,11 @@ class Scope:
     """The numbers of the journal entries that cache its model replies."""
     name_part: Callable[[], str] | None = None
     """See `Adapter.divide`."""
-    parts: dict[str, Scope] = field(default_factory=dict)
+    parts: dict[str, CallScope] = field(default_factory=dict)
 
-    def chain(self) -> Iterator[Scope]:
+    def chain(self) -> Iterator[CallScope]:
         """Yield this scope and those around it."""
-        scope: Scope | None = self
+        scope: CallScope | None = self
         while scope:
             yield scope
             scope = scope.parent

@@ -99,7 +99,7 @@ class Approvals(Protocol):
     def closed(self, end: WaitEnd | None) -> Sequence[JournalEntry]: ...
 
 
-class Attempt(Protocol):
+class WaitHost(Protocol):
     """What the waits need of `Replay`."""
 
     branches: Branches
@@ -117,7 +117,7 @@ class Attempt(Protocol):
 class Waits:
     """Runs the waits of one attempt."""
 
-    def __init__(self, replay: Attempt, runtime: Runtime) -> None:
+    def __init__(self, replay: WaitHost, runtime: Runtime) -> None:
         self.consumed: dict[str, None] = {}
         """The ids of the signals that the journal records as consumed."""
         self.steps: set[Work] = set()

@@ -28,7 +28,7 @@ from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.workspace import transfer
 from worker_agent.runtime.workspace.copies import Copies, Copy
-from worker_agent.runtime.workspace.manifest import Entry, Manifest, ancestors, changed_paths, find_conflict
+from worker_agent.runtime.workspace.manifest import FileEntry, Manifest, ancestors, changed_paths, find_conflict
 from worker_agent.runtime.workspace.programs import Programs
 from worker_agent.runtime.workspace.threads import in_own_thread, to_end
 from worker_agent.runtime.workspace.tree import Limits, Listing
@@ -51,7 +51,7 @@ class Blocks:
         self._runtime = runtime
         self._replay = replay
         self._resources = resources
-        self._turns = asyncio.Lock()
+        self._block_lock = asyncio.Lock()
         self._session: _Session | None = None
         self._origin = ""
         """The committed version on which the uncommitted changes rest."""
@@ -89,7 +89,7 @@ class Blocks:
         self._blocks += 1
         label = f"workspace {self._blocks}"
         with replay.waits.hold():
-            async with self._turns, self._borrow(is_path, hosts) as session:
+            async with self._block_lock, self._borrow(is_path, hosts) as session:
                 self._session = session
                 _enclosing.set(session)
                 try:
@@ -273,7 +273,7 @@ class _Session:
     async def _load(self, root: str) -> Manifest:
         return await transfer.load(self._store, root, [self.base, self.last])
 
-    async def _difference(self, old_roots: Sequence[str], new: Manifest) -> dict[str, Entry | None]:
+    async def _difference(self, old_roots: Sequence[str], new: Manifest) -> dict[str, FileEntry | None]:
         paths: set[str] = set()
         for root in old_roots:
             paths |= await in_own_thread(changed_paths, (await self._load(root)).entries, new.entries)

@@ -31,7 +31,7 @@ SMALL_PACKS_MAX = 32
 PAGE_LINES_MIN, PAGE_LINES_MEAN, PAGE_LINES_MAX = 16, 128, 1024
 
 
-class Entry(NamedTuple):
+class FileEntry(NamedTuple):
     """A file, directory or symbolic link."""
 
     kind: Literal["file", "directory", "link"]
@@ -56,7 +56,7 @@ class Manifest:
 
     root: str = ""
     """The reference of its root."""
-    entries: dict[str, Entry] = field(default_factory=dict)
+    entries: dict[str, FileEntry] = field(default_factory=dict)
     """By relative path."""
     places: dict[str, Place] = field(default_factory=dict)
     """By the hash of a chunk or page."""
@@ -90,12 +90,12 @@ def stays_inside(path: str, target: str) -> bool:
     return not posixpath.isabs(target) and ups <= path.count("/") and ".." not in names[ups:]
 
 
-def changed_paths(old: Mapping[str, Entry], new: Mapping[str, Entry]) -> set[str]:
+def changed_paths(old: Mapping[str, FileEntry], new: Mapping[str, FileEntry]) -> set[str]:
     """Return the paths that were added, changed or removed."""
     return {path for path, entry in new.items() if old.get(path) != entry} | (old.keys() - new.keys())
 
 
-def find_conflict(ours: Mapping[str, Entry | None], theirs: Mapping[str, Entry | None]) -> str | None:
+def find_conflict(ours: Mapping[str, FileEntry | None], theirs: Mapping[str, FileEntry | None]) -> str | None:
     """Return a path at which two sets of changes cannot both be made. None stands for a removal."""
     for first, second in ((ours, theirs), (theirs, ours)):
         for path, entry in first.items():
@@ -106,7 +106,7 @@ def find_conflict(ours: Mapping[str, Entry | None], theirs: Mapping[str, Entry |
     return None
 
 
-def _is_directory(entry: Entry | None) -> bool:
+def _is_directory(entry: FileEntry | None) -> bool:
     return entry is not None and entry.kind == "directory"
 
 
@@ -121,7 +121,7 @@ def packs_to_rewrite(packs: Mapping[str, Reference], used: Iterable[Place]) -> s
     return wasteful.union(small[: -SMALL_PACKS_MAX // 2] if len(small) > SMALL_PACKS_MAX else ())
 
 
-def encode_pages(entries: Mapping[str, Entry], places: Mapping[str, Place]) -> Iterator[bytes]:
+def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) -> Iterator[bytes]:
     """Yield the pages for these entries. Each entry is a line, followed by a line for each of its chunks."""
     page: list[tuple[Any, ...]] = []
     for path in sorted(entries):
@@ -151,9 +151,11 @@ def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Plac
         return packs, [(str(name), _place(packs, place)) for name, place in root["pages"]]
 
 
-def decode_pages(pages: Iterable[bytes], packs: Mapping[str, Reference]) -> tuple[dict[str, Entry], dict[str, Place]]:
+def decode_pages(
+    pages: Iterable[bytes], packs: Mapping[str, Reference]
+) -> tuple[dict[str, FileEntry], dict[str, Place]]:
     """Return the arguments of `encode_pages`. Raises CorruptData."""
-    entries, places = dict[str, Entry](), dict[str, Place]()
+    entries, places = dict[str, FileEntry](), dict[str, Place]()
     lines = (line for page in pages for line in json.loads(page))
     with _decoding():
         for path, kind, mode, modified_ns, size_bytes, target in lines:
@@ -168,7 +170,7 @@ def decode_pages(pages: Iterable[bytes], packs: Mapping[str, Reference]) -> tupl
                 places[chunk] = _place(packs, place)
                 _require(places[chunk].size_bytes == min(CHUNK_BYTES, size_bytes - start), "bad chunk size")
                 chunks.append(chunk)
-            entries[path] = Entry(kind, mode, int(modified_ns), size_bytes, target, tuple(chunks))
+            entries[path] = FileEntry(kind, mode, int(modified_ns), size_bytes, target, tuple(chunks))
     return entries, places
 
 

@@ -11,7 +11,7 @@ from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PART_BYTES, Reference, parse_reference
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.workspace import manifest
-from worker_agent.runtime.workspace.manifest import PACK_BYTES, Entry, Manifest, Place, chunk_hash
+from worker_agent.runtime.workspace.manifest import PACK_BYTES, FileEntry, Manifest, Place, chunk_hash
 from worker_agent.runtime.workspace.threads import in_own_thread
 from worker_agent.runtime.workspace.tree import Listing, Tree
 
@@ -32,7 +32,7 @@ async def load(store: TaskBlobs, root: str, known: Sequence[Manifest]) -> Manife
 
 
 async def restore(
-    store: TaskBlobs, tree: Tree, listing: Listing, source: Manifest, wanted: Mapping[str, Entry | None]
+    store: TaskBlobs, tree: Tree, listing: Listing, source: Manifest, wanted: Mapping[str, FileEntry | None]
 ) -> None:
     """Make some paths of a tree as they are in `source`, downloading only the chunks that differ."""
     missing, files = await in_own_thread(tree.prepare, listing, wanted)
@@ -65,7 +65,7 @@ class _Snapshot:
 
     def __init__(self, tree: Tree, listing: Listing, known: Sequence[Manifest]) -> None:
         self.same: Manifest | None = None
-        self.entries: dict[str, Entry] = {}
+        self.entries: dict[str, FileEntry] = {}
         self.places: dict[str, Place] = {}
         self.packs: dict[str, Reference] = {}
         self.pages: dict[str, bytes] = {}

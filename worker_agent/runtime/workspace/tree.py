@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from worker_agent.errors import WorkspaceTooLarge
 from worker_agent.runtime.workspace.beneath import DEPTH_MAX, IS_POSIX, Directory, open_root
-from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, Entry, ancestors, chunk_hash, stays_inside
+from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, ancestors, chunk_hash, stays_inside
 
 PATH_BYTES_MAX = 1024
 TICK_S_MAX = 0.02
@@ -54,7 +54,7 @@ class Tree:
         """Whether the handler has the path. Its own code would follow links, so those that lead outside are omitted."""
         self.special: list[str] = []
         """The sockets and pipes that the last `read` did not store."""
-        self._omitted: dict[str, Entry] = {}
+        self._omitted: dict[str, FileEntry] = {}
         """Links that are stored, but are not on the disk."""
         self._known: dict[str, _Content] = {}
         self._recent: set[str] = set()
@@ -80,12 +80,14 @@ class Tree:
         self._known = {path: content for path, content in self._known.items() if path in listing}
         return listing
 
-    def read(self, listing: Listing, entries: dict[str, Entry], stored: Container[str]) -> Iterator[tuple[str, bytes]]:
+    def read(
+        self, listing: Listing, entries: dict[str, FileEntry], stored: Container[str]
+    ) -> Iterator[tuple[str, bytes]]:
         """Fill `entries`, and yield the hash and data of every chunk that may not be among the stored ones."""
         self.special, now_ns = [], 0
         for path, status in listing.items():
             if stat.S_ISDIR(status.st_mode):
-                entries[path] = Entry("directory", status.st_mode & 0o777 | 0o700)
+                entries[path] = FileEntry("directory", status.st_mode & 0o777 | 0o700)
             elif stat.S_ISLNK(status.st_mode):
                 with _unless_gone():
                     self._read_link(path, entries)
@@ -117,7 +119,7 @@ class Tree:
         """Note that nothing was running when the files were last seen."""
         self._recent.clear()
 
-    def prepare(self, listing: Listing, wanted: Mapping[str, Entry | None]) -> tuple[Missing, list[str]]:
+    def prepare(self, listing: Listing, wanted: Mapping[str, FileEntry | None]) -> tuple[Missing, list[str]]:
         """Begin to make these paths as wanted, or remove them. Return what to `write`, and the files to `finish`."""
         missing, files, listing = defaultdict[str, list[tuple[str, int]]](list), [], dict(listing)
         omitted = {path: entry for path, entry in wanted.items() if entry and self._is_omitted(path, entry)}
@@ -164,7 +166,7 @@ class Tree:
                         while written < len(data):
                             written += os.write(file, data[written:])
 
-    def finish(self, files: Mapping[str, Entry]) -> None:
+    def finish(self, files: Mapping[str, FileEntry]) -> None:
         """Give written files their modes and times."""
         written = {}
         with self.operation():
@@ -194,21 +196,21 @@ class Tree:
             for name, status in self._open_directory(path).statuses():
                 yield prefix + name, status
 
-    def _read_link(self, path: str, entries: dict[str, Entry]) -> None:
+    def _read_link(self, path: str, entries: dict[str, FileEntry]) -> None:
         target = self._link_target(path)
         if self.is_exposed and target.startswith(self.path + os.sep):  # The next copy has another path.
             target = os.path.relpath(target, os.path.dirname(os.path.join(self.path, path)))
-        entries[path] = Entry("link", target=target)
+        entries[path] = FileEntry("link", target=target)
 
     def _link_target(self, path: str) -> str:
         directory, name = self._locate(path)
         return os.readlink(directory.entry(name), dir_fd=directory.descriptor)
 
-    def _is_omitted(self, path: str, entry: Entry) -> bool:
+    def _is_omitted(self, path: str, entry: FileEntry) -> bool:
         return entry.kind == "link" and (not IS_POSIX or (self.is_exposed and not stays_inside(path, entry.target)))
 
     def _read_file(
-        self, path: str, listed: os.stat_result, now_ns: int, entries: dict[str, Entry]
+        self, path: str, listed: os.stat_result, now_ns: int, entries: dict[str, FileEntry]
     ) -> Iterator[tuple[str, bytes]]:
         self._known.pop(path, None)
         with self._open_file(path, os.O_RDONLY) as file:
@@ -221,7 +223,7 @@ class Tree:
         if size_bytes == status.st_size:
             self._remember(path, _Content(_signature(status), entries[path].chunks), now_ns)
 
-    def _fits(self, path: str, status: os.stat_result, entry: Entry | None) -> bool:
+    def _fits(self, path: str, status: os.stat_result, entry: FileEntry | None) -> bool:
         """Return whether what is at a path can become the entry without being removed first."""
         if entry is None:
             return False
@@ -231,7 +233,7 @@ class Tree:
             return stat.S_ISDIR(status.st_mode)
         return stat.S_ISREG(status.st_mode) and status.st_nlink == 1
 
-    def _make(self, path: str, entry: Entry, found: os.stat_result | None) -> None:
+    def _make(self, path: str, entry: FileEntry, found: os.stat_result | None) -> None:
         if not found:
             directory, name = self._locate(path)
             if entry.kind == "link":
@@ -305,8 +307,8 @@ def _chunks(file: int, size_bytes: int) -> Iterator[bytes]:
             return
 
 
-def _file(status: os.stat_result, size_bytes: int, chunks: tuple[str, ...]) -> Entry:
-    return Entry("file", status.st_mode & 0o777 | 0o400, status.st_mtime_ns, size_bytes, "", chunks)
+def _file(status: os.stat_result, size_bytes: int, chunks: tuple[str, ...]) -> FileEntry:
+    return FileEntry("file", status.st_mode & 0o777 | 0o400, status.st_mtime_ns, size_bytes, "", chunks)
 
 
 def _signature(status: os.stat_result) -> tuple[int, int, int, int]:

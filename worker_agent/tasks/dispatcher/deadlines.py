@@ -24,7 +24,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from coordinator.features.tasks.model import Priority
-from worker_agent.tasks.dispatcher.queues import Entry, Run
+from worker_agent.tasks.dispatcher.queues import QueueEntry, RunTiming
 
 MARGIN = 0.25
 """Without a margin, accepted tasks would finish at their deadline on average, and half of them would miss it."""
@@ -37,7 +37,7 @@ CONTINUATIONS_MAX = 16
 """The limit per run, including its descendants. Further ones queue as usual, so a loop or fan-out starves nobody."""
 
 
-def continue_run(entry: Entry) -> Run | None:
+def continue_run(entry: QueueEntry) -> RunTiming | None:
     """Count a continuation of a task and return its run, or return None if the task must queue as usual."""
     run = entry.continues or entry.run
     if run is None or not entry.has_deadline or run.continuations == CONTINUATIONS_MAX:
@@ -92,14 +92,14 @@ class _Backlog:
     users: Counter[int] = field(default_factory=Counter)
     """The number of users with each backlog size. 100,000 tasks have fewer than 450 different sizes."""
 
-    def count_others(self, user: str, turns: int) -> int:
-        """Count the tasks that other users start in `turns` rounds of the round robin.
+    def count_others(self, user: str, rounds: int) -> int:
+        """Count the tasks that other users start in `rounds` passes of the round robin.
 
         The largest backlog is left out if it is over twice as long as that of `user`.
         """
         own, largest = self.sizes[user], max(self.users)
-        count = sum(min(size, turns) * users for size, users in self.users.items()) - min(own, turns)
-        return count - min(largest, turns) if largest > 2 * own else count
+        count = sum(min(size, rounds) * users for size, users in self.users.items()) - min(own, rounds)
+        return count - min(largest, rounds) if largest > 2 * own else count
 
 
 class Forecast:
@@ -112,7 +112,7 @@ class Forecast:
         self._durations: defaultdict[str, _Times] = defaultdict(_Times)
         self._backlogs: defaultdict[tuple[Priority, str], _Backlog] = defaultdict(_Backlog)
 
-    def count(self, entry: Entry, change: int) -> None:
+    def count(self, entry: QueueEntry, change: int) -> None:
         """Add a task to the ready backlog (`change` is 1), or remove it (-1)."""
         backlog = self._backlogs[entry.priority, entry.name]
         size = backlog.sizes[entry.user]
@@ -126,27 +126,27 @@ class Forecast:
         else:
             del backlog.sizes[entry.user]
 
-    def record(self, entry: Entry, slot_s: float, duration_s: float, now_s: float, *, was_stopped: bool) -> None:
+    def record(self, entry: QueueEntry, slot_s: float, duration_s: float, now_s: float, *, was_stopped: bool) -> None:
         """Record a run's slot time and duration. If it `was_stopped` at its deadline, they are lower bounds."""
         for times, time_s in ((self._slot_times[entry.name], slot_s), (self._durations[entry.name], duration_s)):
             if not was_stopped or time_s > times.predict_s(entry.user, now_s):
                 times.add(entry.user, time_s, now_s, was_stopped)
 
     def queue_wait_s(
-        self, entry: Entry, names: Collection[str], slots: float, free: int, weight: float, now_s: float
+        self, entry: QueueEntry, names: Collection[str], slots: float, free: int, weight: float, now_s: float
     ) -> float:
         """Predict a new task's wait for one of `slots`, which also serve the handlers in `names`."""
-        turns = math.ceil((self._backlogs[entry.priority, entry.name].sizes[entry.user] + 1) / weight)
+        rounds = math.ceil((self._backlogs[entry.priority, entry.name].sizes[entry.user] + 1) / weight)
         ahead, work_s = 0, 0.0
         for (priority, name), backlog in self._backlogs.items():
             if priority <= entry.priority and name in names and backlog.sizes:
-                own, others = backlog.sizes[entry.user], backlog.count_others(entry.user, turns)
+                own, others = backlog.sizes[entry.user], backlog.count_others(entry.user, rounds)
                 ahead += own + others
                 times = self._slot_times[name]
                 work_s += own * times.predict_s(entry.user, now_s) + others * times.typical_s(now_s)
         return work_s * (ahead - free + 1) / (ahead + 1) / slots if ahead >= free and slots else 0.0
 
-    def line_wait_s(self, line: Iterable[Entry], user: str, now_s: float) -> float:
+    def line_wait_s(self, line: Iterable[QueueEntry], user: str, now_s: float) -> float:
         """Predict how long a user's serial tasks take."""
         names = Counter(each.name for each in line if each.name not in self.merging)
         # Use the smaller measure: parallel children inflate the slot time, and sleeps, which do not block the line,
@@ -156,7 +156,7 @@ class Forecast:
             for name, count in names.items()
         )
 
-    def needed_s(self, entry: Entry, now_s: float) -> float:
+    def needed_s(self, entry: QueueEntry, now_s: float) -> float:
         """Predict a task's run time, or return 0 if that is unknown or more than the deadline ever allowed.
 
         A caller who allows less time than usual may know that this task is short.
@@ -164,7 +164,7 @@ class Forecast:
         run_s = self._durations[entry.name].predict_s(entry.user, now_s)
         return run_s if 1000 * run_s < entry.expires_ms - entry.due_ms else 0.0
 
-    def is_too_late(self, entry: Entry, now_s: float, now_ms: int) -> bool:
+    def is_too_late(self, entry: QueueEntry, now_s: float, now_ms: int) -> bool:
         """Return whether a task has waited so long that it would probably be stopped at its deadline."""
         run_s, waited_s = self.needed_s(entry, now_s), (now_ms - entry.due_ms) / 1000
         return (entry.expires_ms - now_ms) / 1000 < run_s + MARGIN * min(run_s, waited_s)

@@ -18,7 +18,7 @@ from coordinator.api.v1.dispatch_pb2 import (
 )
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.queues import QueueEntry
 
 NO_REPORT = AttemptReport()
 
@@ -125,7 +125,7 @@ class Offer:
 class Claim:
     """The dispatcher's view of a task's current attempt, which occupies a slot on an instance."""
 
-    def __init__(self, attempt_id: int, entry: Entry, task: Task, instance: Instance, now_s: float) -> None:
+    def __init__(self, attempt_id: int, entry: QueueEntry, task: Task, instance: Instance, now_s: float) -> None:
         self.id = attempt_id
         self.entry = entry
         self.task = task

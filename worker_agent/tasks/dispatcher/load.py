@@ -21,7 +21,7 @@ from coordinator.features.monitoring.samples import ActiveUsers, EventWindow, Sa
 from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES, Priority
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.progress import ProgressMeter
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 
 if TYPE_CHECKING:
@@ -52,14 +52,14 @@ class LoadMeter:
         self._symptoms = SymptomMeter(now_s)
         self._progress = ProgressMeter()
 
-    def observe(self, metric: str, entry: Entry, value: float) -> None:
+    def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
         """Record an event."""
         window = self._arrivals if metric == "request_rate" else self._events
         window.add((metric, entry.priority, entry.stage), value)
         self._recent_users.add(entry.user)
         self._pool.dispatcher.observer(metric, entry, value)
 
-    def on_submitted(self, entry: Entry) -> None:
+    def on_submitted(self, entry: QueueEntry) -> None:
         """Count a new task. Waking a resident is no request."""
         if not entry.memory_mb:
             self._totals[entry.priority].submitted_total += 1
@@ -103,7 +103,7 @@ class LoadMeter:
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_FAILED and 0 < result.retry_after_s < 1e10:
             claim.task.latency_origin_unix_ms += round(1000 * result.retry_after_s)
 
-    def on_expired(self, entry: Entry, task: Task) -> None:
+    def on_expired(self, entry: QueueEntry, task: Task) -> None:
         """Count a task that ran out of time while it was waiting."""
         self.observe("error_rate", entry, 100)
         self._symptoms.on_result(entry.name, None)

@@ -18,9 +18,9 @@ from coordinator.features.tasks.model import CLASSES, Priority
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.instances import Instance
 from worker_agent.tasks.dispatcher.pool import Pool, add_count
-from worker_agent.tasks.dispatcher.queues import HELD_PHASES, Entry, Phase
+from worker_agent.tasks.dispatcher.queues import HELD_PHASES, Phase, QueueEntry
 
-Observer = Callable[[str, Entry, float], None]
+Observer = Callable[[str, QueueEntry, float], None]
 """Takes a metric's name, a task and a value."""
 
 
@@ -75,7 +75,7 @@ class Dispatcher:
             for pool in due:
                 pool.fill()
                 self.changed_pools.discard(pool)
-            now_s = -math.inf  # A pool that has reached CLAIMS_PER_TURN continues in the next call.
+            now_s = -math.inf  # A pool that has reached CLAIMS_PER_TICK continues in the next call.
 
     @property
     def wake_at_s(self) -> float:
@@ -120,7 +120,7 @@ class Dispatcher:
 
     # Pipelines
 
-    def count_item(self, entry: Entry, phase: Phase | None) -> None:
+    def count_item(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Count a pipeline item that is about to enter a phase."""
         ready = (phase is Phase.READY) - (entry.phase is Phase.READY)
         held = (phase in HELD_PHASES) - (entry.phase in HELD_PHASES)
@@ -130,7 +130,7 @@ class Dispatcher:
         if ready < 0:  # The stage before it may be in another pool.
             self.changed_pools.update(self.pools.values())
 
-    def buffer_use(self, entry: Entry) -> tuple[int, float, int]:
+    def buffer_use(self, entry: QueueEntry) -> tuple[int, float, int]:
         """Return how much of a new item's buffer is used here, at the other dispatchers, and by its user.
 
         The blocked items of other users do not count, or one user could block a pipeline for everyone.
@@ -139,7 +139,7 @@ class Dispatcher:
         own = self._ready_items[entry.stage] + self._held_items[key]
         return own, self.others[f"ready {entry.stage}"], self._user_items[key]
 
-    def is_backed_up(self, entry: Entry) -> bool:
+    def is_backed_up(self, entry: QueueEntry) -> bool:
         """Return whether an item's next stage has a full buffer.
 
         Only items that wait for a slot count. Others may wait for a task that has yet to pass through this stage.
@@ -147,7 +147,7 @@ class Dispatcher:
         own = self._ready_items[entry.next_stage]
         return own > 0 and own + self.others[f"ready {entry.next_stage}"] >= entry.next_buffer
 
-    def is_user_backed_up(self, entry: Entry) -> bool:
+    def is_user_backed_up(self, entry: QueueEntry) -> bool:
         """Return whether the blocked items of an item's user would fill half of its next stage's buffer."""
         return 2 * self._held_items[entry.next_stage, entry.user] >= entry.next_buffer
 

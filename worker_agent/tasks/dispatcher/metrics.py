@@ -13,7 +13,7 @@ from coordinator.api.v1.task_pb2 import PoolStats
 from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, state_name
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.queues import QueueEntry
 from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
@@ -54,7 +54,7 @@ class TaskMetrics(Collector):
         self._latency_child = cache(self._latency.labels)
         self._finished_child = cache(lambda pool, name, state: self._finished.labels(pool, name, state_name(state)))
 
-    def observe(self, metric: str, entry: Entry, value: float) -> None:
+    def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
         """Record an event of the dispatcher. The value of "finished" is the task's state."""
         if milestone := _MILESTONES.get(metric):
             name = CLASSES[entry.priority].name

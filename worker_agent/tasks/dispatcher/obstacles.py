@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from worker_agent.runtime.llm.errors import describe_fault
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.queues import QueueEntry
 
 CAUSE_CHARS_MAX = 400
 RETRY_MS = 15_000
@@ -25,7 +25,7 @@ class HandlerOutage:
     """Since when none of these tasks has made progress, and no task of the handler has succeeded."""
     until_ms: int = 0
     cause: str = ""
-    entries: set[Entry] = field(default_factory=set)
+    entries: set[QueueEntry] = field(default_factory=set)
 
     def stalled_ms(self, now_ms: int) -> int:
         """Return how long the outage has blocked the whole handler, or 0 if it counts as over."""
@@ -57,12 +57,12 @@ class Obstacles:
     def __init__(self) -> None:
         self.outages: dict[str, HandlerOutage] = {}
         """By handler."""
-        self.retrying: set[Entry] = set()
+        self.retrying: set[QueueEntry] = set()
         """The tasks in an outage that are running."""
-        self.paused: dict[Entry, Pause] = {}
-        self.over_quota: set[Entry] = set()
+        self.paused: dict[QueueEntry, Pause] = {}
+        self.over_quota: set[QueueEntry] = set()
 
-    def update(self, entry: Entry, task: Task) -> None:
+    def update(self, entry: QueueEntry, task: Task) -> None:
         """Update the lists for a task that has run before, and is being queued or loaded."""
         last = ended_attempts(task)[-1]
         if not task.outage_unix_ms:
@@ -81,7 +81,7 @@ class Obstacles:
         elif last.is_over_quota:
             self.over_quota.add(entry)
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: QueueEntry) -> None:
         """Forget a task that has made progress or has left memory."""
         self.paused.pop(entry, None)
         self.over_quota.discard(entry)

@@ -1,6 +1,6 @@
 """One pool in one dispatcher: which ready task gets which slot, and what demand the instances are told of. Pure.
 
-A task is claimed only for a slot that an instance has reported as free or has granted. The report can be out of date,
+A task is claimed only for a slot that an instance has reported as free or has allotted. The report can be out of date,
 and the instance then declines. While tasks remain that no slot is left for, the pool announces its demand to each
 instance that could run them. ../executor/slots.py decides who gets the next slot.
 """
@@ -24,7 +24,7 @@ from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
 from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX, LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
-from worker_agent.tasks.dispatcher.queues import Entry, Lane, Phase, ReadyQueues, Run
+from worker_agent.tasks.dispatcher.queues import Lane, Phase, QueueEntry, ReadyQueues, RunTiming
 from worker_agent.tasks.dispatcher.throttles import FlowGates
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 RECHECK_S = 0.5
 """How soon to look again at tasks that cannot start. It also renews the demand."""
-CLAIMS_PER_TURN = 500
+CLAIMS_PER_TICK = 500
 BACKGROUND_BURST_S = 0.1
 ROOM_FACTOR = 9
 """A user may hold this many times the free space left in a queue or buffer. One user alone can thus fill 90 %."""
@@ -70,7 +70,7 @@ class Pool:
 
     # Tasks
 
-    def move(self, entry: Entry, phase: Phase | None) -> None:
+    def move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Change a task's phase. None stands for a task that is not in memory."""
         old = entry.phase
         if old is Phase.READY:
@@ -101,11 +101,11 @@ class Pool:
         self.queue_sizes[queue] += change
         add_count(self._user_sizes, (queue, user), change)
 
-    def release(self, entry: Entry) -> None:
+    def release(self, entry: QueueEntry) -> None:
         """Queue a task that needs only a slot."""
         self.move(entry, Phase.THROTTLED if self.gates.park(entry) else Phase.READY)
 
-    def track(self, entry: Entry, task: Task) -> None:
+    def track(self, entry: QueueEntry, task: Task) -> None:
         """Update `obstacles` for a task that has run before. Resume a paused task on any untried app version."""
         self.obstacles.update(entry, task)
         if task.pauses:
@@ -113,7 +113,7 @@ class Pool:
             if untried := self._versions_for(entry) - tried:
                 entry.owner.resume(entry, min(untried))
 
-    def on_progress(self, entry: Entry) -> None:
+    def on_progress(self, entry: QueueEntry) -> None:
         """Clear a running task's outage or pause, because it has finished a step or committed."""
         self.obstacles.remove(entry)
         if entry.is_in_outage:
@@ -121,7 +121,7 @@ class Pool:
             self.obstacles.note_recovery(entry.name, self._clock.wall_ms())
             self.dispatcher.changed_pools.add(self)
 
-    def admit(self, entry: Entry, buffer: int, line_wait_s: float | None) -> None:
+    def admit(self, entry: QueueEntry, buffer: int, line_wait_s: float | None) -> None:
         """Raise QueueFull unless there is room for a new task.
 
         Args:
@@ -139,7 +139,7 @@ class Pool:
         if line_wait_s is not None:
             self._check_deadline(entry, line_wait_s)
 
-    def on_submitted(self, entry: Entry) -> None:
+    def on_submitted(self, entry: QueueEntry) -> None:
         """Count a task that has been accepted."""
         self._submitters = [
             self._submitters[self._submitters[1][0] != entry.user],
@@ -147,7 +147,7 @@ class Pool:
         ]
         self.meter.on_submitted(entry)
 
-    def _check_deadline(self, entry: Entry, line_wait_s: float) -> None:
+    def _check_deadline(self, entry: QueueEntry, line_wait_s: float) -> None:
         now_s, left_s = self._clock.monotonic(), (entry.expires_ms - self._clock.wall_ms()) / 1000
         slot_wait_s = 0.0
         if not entry.continues and (usable := self._usable_for(entry)):
@@ -251,7 +251,7 @@ class Pool:
         """Return the instances that can receive tasks."""
         return [each for each in self.offers.values() if not self.excluded_reason(each)]
 
-    def _usable_for(self, entry: Entry) -> list[Offer]:
+    def _usable_for(self, entry: QueueEntry) -> list[Offer]:
         return [each for each in self.usable_offers() if self._may_run(each, entry)]
 
     def _served_version(self, offer: Offer) -> str:
@@ -262,10 +262,10 @@ class Pool:
             else ""
         )
 
-    def _versions_for(self, entry: Entry) -> set[str]:
+    def _versions_for(self, entry: QueueEntry) -> set[str]:
         return {self._served_version(each) for each in self.offers.values() if _offers(each, entry)} - {""}
 
-    def _may_run(self, offer: Offer, entry: Entry) -> bool:
+    def _may_run(self, offer: Offer, entry: QueueEntry) -> bool:
         if entry.version and entry.version != self._served_version(offer):
             return _offers(offer, entry) and entry.version not in self._versions_for(entry)
         return _offers(offer, entry)
@@ -291,7 +291,7 @@ class Pool:
     def _claim_slots(self, free: list[Offer], now_s: float, now_ms: int) -> None:
         ready = self.ready
         skipped: set[Lane] = set()
-        for _ in range(CLAIMS_PER_TURN):
+        for _ in range(CLAIMS_PER_TICK):
             if not free or not (lanes := [lane for lane in ready.lanes.values() if lane not in skipped]):
                 return
             lane = min(lanes, key=Lane.rank) if len(lanes) > 1 else lanes[0]
@@ -320,12 +320,12 @@ class Pool:
                 skipped.add(lane)
         self.wake_at_s = now_s
 
-    def _head(self, lane: Lane) -> Entry:
+    def _head(self, lane: Lane) -> QueueEntry:
         if len(lane.users) > 1 and self._has_full_share(lane.head.user):
-            self.ready.pass_turn(lane)
+            self.ready.skip_user(lane)
         return lane.head
 
-    def _pick(self, entry: Entry, free: list[Offer], now_s: float) -> Offer | None:
+    def _pick(self, entry: QueueEntry, free: list[Offer], now_s: float) -> Offer | None:
         is_urgent = entry.priority == P0
         allowed = [each for each in free if self._may_run(each, entry) and each.free_slots(is_urgent) > 0]
         if is_urgent:
@@ -340,13 +340,13 @@ class Pool:
         chosen = self.balancer.pick(self.settings.balancer or CLASSES[entry.priority].balancer, running, request, now_s)
         return self.offers[chosen] if chosen else None
 
-    def _claim(self, entry: Entry, offer: Offer, now_s: float, now_ms: int) -> None:
+    def _claim(self, entry: QueueEntry, offer: Offer, now_s: float, now_ms: int) -> None:
         if entry.priority == BACKGROUND:
             self._background_at_s = max(self._background_at_s, now_s - BACKGROUND_BURST_S) + self._background_interval_s
-        entry.run = entry.run or Run(now_ms)
+        entry.run = entry.run or RunTiming(now_ms)
         entry.owner.start(entry, offer)
 
-    def _is_too_late(self, entry: Entry, lane: Lane) -> bool:
+    def _is_too_late(self, entry: QueueEntry, lane: Lane) -> bool:
         """Return whether to expire a new task that would miss its deadline, because another task can run instead."""
         if entry.has_run or not self.forecast.is_too_late(entry, self._clock.monotonic(), self._clock.wall_ms()):
             return False
@@ -365,7 +365,7 @@ class Pool:
                 new.users = float(f"{sum(lane.weight for lane in urgent):.2g}")
                 new.tasks = min(sum(lane.size for lane in urgent) + len(offer.unsent), offer.status.slots)
                 new.is_overdue = any(lane.is_overdue(now_ms) for lane in waiting)
-            # Unsent assignments may be using granted slots, which the instance would take back if the demand became
+            # Unsent assignments may be using allotted slots, which the instance would take back if the demand became
             # less urgent. So keep the old priority for them.
             if old.priority and offer.unsent and not 0 < new.priority <= old.priority:
                 if count := sum(not new.priority or each.entry.priority <= old.priority for each in offer.unsent):
@@ -390,7 +390,7 @@ class Pool:
 
     # Limits
 
-    def hold_reason(self, entry: Entry) -> str:
+    def hold_reason(self, entry: QueueEntry) -> str:
         """Return why a ready task may not take a free slot, or ""."""
         if entry.is_in_outage and self._has_enough_retries():
             return "half of the slots are already trying a provider again"
@@ -448,7 +448,7 @@ class Pool:
             usage[f"background {self.name}"] |= lane.priority == BACKGROUND
         return usage
 
-    def waiting_reason(self, entry: Entry) -> str:
+    def waiting_reason(self, entry: QueueEntry) -> str:
         """Explain why a ready task has not started."""
         if reason := self.hold_reason(entry):
             return reason
@@ -480,11 +480,11 @@ def add_count(counts: Counter[tuple[str, str]], key: tuple[str, str], change: in
         counts.pop(key, None)
 
 
-def _offers(offer: Offer, entry: Entry) -> bool:
+def _offers(offer: Offer, entry: QueueEntry) -> bool:
     return entry.name in offer.names and not _unfit_reason(offer, entry)
 
 
-def _unfit_reason(offer: Offer, entry: Entry) -> str:
+def _unfit_reason(offer: Offer, entry: QueueEntry) -> str:
     if entry.priority != P0 and offer.status.is_dedicated:
         return "dedicated to P0"
     if entry.instance_id and entry.instance_id != offer.instance.id:

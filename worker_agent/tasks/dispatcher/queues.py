@@ -1,8 +1,8 @@
 """What a dispatcher knows of a task, and the order in which ready ones run. Pure.
 
 Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
-that can. The more urgent class goes first. Within a class users take turns, in proportion to their weight (deficit
-round robin), and a turn goes to the user's oldest task that can run. Tasks without a user count as one user. Tasks that
+that can. The more urgent class goes first. Within a class users are served in proportion to their weight (deficit
+round robin), and each starts its oldest task that can run. Tasks without a user count as one user. Tasks that
 continue work with a deadline have their own lanes, which go first in their class; see deadlines.py. Tasks in an outage
 and paused tasks that need one version of the app have their own lanes too, as have those that need one instance.
 
@@ -61,7 +61,7 @@ HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED, Phase.STALLED, Phas
 
 
 @dataclass(slots=True)
-class Run:
+class RunTiming:
     """The timing of an attempt for the forecast. With a deadline, it also spans the attempts after suspensions."""
 
     started_ms: int
@@ -75,23 +75,23 @@ class Source(Protocol):
 
     is_stalled: bool
 
-    def start(self, entry: Entry, offer: Offer) -> None:
+    def start(self, entry: QueueEntry, offer: Offer) -> None:
         """Claim a ready task for an instance."""
 
-    def expire(self, entry: Entry, error: str = "") -> None:
+    def expire(self, entry: QueueEntry, error: str = "") -> None:
         """End a waiting task that is out of time."""
 
-    def resume(self, entry: Entry, version: str = "") -> None:
+    def resume(self, entry: QueueEntry, version: str = "") -> None:
         """Try a paused task again now, on an instance with this version of the app if there is one."""
 
-    def park(self, entry: Entry) -> None:
+    def park(self, entry: QueueEntry) -> None:
         """Take a ready task out of its queue until the owner is no longer stalled."""
 
-    def has_followers_in_line(self, entry: Entry) -> bool:
+    def has_followers_in_line(self, entry: QueueEntry) -> bool:
         """Return whether other serial tasks wait for a task."""
 
 
-class Entry:
+class QueueEntry:
     """The fields of a queued or running task that scheduling needs."""
 
     __slots__ = (
@@ -131,8 +131,8 @@ class Entry:
             if index + 1 < len(pipeline.stages):
                 self.next_stage = sys.intern(f"{pipeline.name}/{index + 1}")
                 self.next_buffer = pipeline.stages[index + 1].buffer or DEFAULT_STAGE_BUFFER
-        self.run: Run | None = None
-        self.continues: Run | None = None
+        self.run: RunTiming | None = None
+        self.continues: RunTiming | None = None
         """The run that this task continues, which lets it go first in its class: an ancestor's run, or its own after a
         wait. It is part of `lane_key`, so it must not change while the task is ready."""
         self.phase: Phase | None = None
@@ -145,7 +145,7 @@ class Entry:
 
 
 Place = tuple[int, int]
-"""A user's place in the turn order of a class. The lowest goes first."""
+"""A user's place in the round robin of a class. The lowest goes first."""
 
 
 @dataclass(slots=True, eq=False)
@@ -155,9 +155,9 @@ class _User:
     name: str
     weight: float
     place: Place
-    lanes: dict[Lane, OrderedDict[Entry, None]] = field(default_factory=dict)
+    lanes: dict[Lane, OrderedDict[QueueEntry, None]] = field(default_factory=dict)
     claims: float = 0
-    """The tasks started in its current turn. The turn ends when this reaches its weight; any excess carries over."""
+    """The tasks started in this round. At the user's weight, the next user follows, and any excess carries over."""
 
 
 @dataclass(slots=True, eq=False)
@@ -171,7 +171,7 @@ class Lane:
     is_in_outage: bool
     version: str
     instance_id: str
-    entries: OrderedDict[Entry, None] = field(default_factory=OrderedDict)
+    entries: OrderedDict[QueueEntry, None] = field(default_factory=OrderedDict)
     """In the order in which they became ready."""
     users: dict[Place, _User] = field(default_factory=dict)
     places: list[Place] = field(default_factory=list)
@@ -188,19 +188,19 @@ class Lane:
         return len(self.entries)
 
     @property
-    def oldest(self) -> Entry:
+    def oldest(self) -> QueueEntry:
         """The task that has been ready for longest."""
         return next(iter(self.entries))
 
     @property
     def first_user(self) -> _User:
-        """The user whose turn it is."""
+        """The user who is served next."""
         while self.places[0] not in self.users:
             heapq.heappop(self.places)
         return self.users[self.places[0]]
 
     @property
-    def head(self) -> Entry:
+    def head(self) -> QueueEntry:
         """The next task."""
         return next(iter(self.first_user.lanes[self]))
 
@@ -232,7 +232,7 @@ class ReadyQueues:
         self._claims = 0
         self._ticks = itertools.count()
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: QueueEntry) -> None:
         """Append a task to those of its user."""
         key = entry.lane_key
         if (lane := self.lanes.get(key)) is None:
@@ -246,7 +246,7 @@ class ReadyQueues:
             lane.weight += user.weight
         user.lanes[lane][entry] = lane.entries[entry] = None
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: QueueEntry) -> None:
         """Remove a task from anywhere in its lane."""
         key = entry.lane_key
         lane, user = self.lanes[key], self._users[entry.priority, entry.user]
@@ -259,15 +259,15 @@ class ReadyQueues:
         if not lane.entries:
             del self.lanes[key]
 
-    def move_to_front(self, entry: Entry) -> None:
+    def move_to_front(self, entry: QueueEntry) -> None:
         """Make a task the head of its lane."""
         lane, user = self.lanes[entry.lane_key], self._users[entry.priority, entry.user]
         user.lanes[lane].move_to_end(entry, last=False)
         lane.entries.move_to_end(entry, last=False)
         _move(user, (-1, -next(self._ticks)))
 
-    def pass_turn(self, lane: Lane) -> None:
-        """Move a lane's first user to the end of the turn order."""
+    def skip_user(self, lane: Lane) -> None:
+        """Move a lane's first user to the end of the round robin."""
         _move(lane.first_user, (2 * self._claims + 1, next(self._ticks)))
 
     def record_claim(self, lane: Lane, now_ms: int) -> None:

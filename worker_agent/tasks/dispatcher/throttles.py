@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import count
 
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 
 STEP_MS = 250
 STEPS_MAX = 20
 """A gate is fully open after this many steps without a throttle."""
 PAUSE_S_MAX = 60.0
-RELEASES_PER_TURN = 500
+RELEASES_PER_TICK = 500
 
 Flow = tuple[str, str, int]
 
@@ -33,7 +33,7 @@ class _Gate:
     opens_ms: int = 0
     admitted: int = 0
     """The number of tasks admitted since the gate was last closed."""
-    parked: list[tuple[int, int, Entry]] = field(default_factory=list)
+    parked: list[tuple[int, int, QueueEntry]] = field(default_factory=list)
     """A heap of (sequence, tie-breaker, task). Tasks that have left the THROTTLED phase are skipped."""
     passed: set[str] = field(default_factory=set)
     wake_ms: float = math.inf
@@ -55,7 +55,7 @@ class _Gate:
         return self.opens_ms + STEP_MS * STEPS_MAX
 
 
-def _flow(entry: Entry) -> Flow:
+def _flow(entry: QueueEntry) -> Flow:
     return entry.user, entry.name, entry.priority
 
 
@@ -72,13 +72,13 @@ class FlowGates:
         """When `release_due` may next have work."""
         return self._timers[0][0] if self._timers else math.inf
 
-    def close(self, entry: Entry, now_ms: int, delay_s: float) -> None:
+    def close(self, entry: QueueEntry, now_ms: int, delay_s: float) -> None:
         """Close the gate of a throttled task's flow."""
         gate = self._gates.setdefault(_flow(entry), _Gate())
         gate.close(now_ms, delay_s)
         self._schedule(_flow(entry), gate.next_ms)
 
-    def park(self, entry: Entry) -> bool:
+    def park(self, entry: QueueEntry) -> bool:
         """Park a runnable task unless it may pass. If this returns True, move the task to THROTTLED."""
         if not self._gates or (gate := self._gates.get(_flow(entry))) is None or entry.id in gate.passed:
             return False
@@ -86,13 +86,13 @@ class FlowGates:
         self._schedule(_flow(entry), gate.next_ms)
         return True
 
-    def release_successor(self, finished: Entry) -> Entry | None:
+    def release_successor(self, finished: QueueEntry) -> QueueEntry | None:
         """Release one parked task of a flow after another has run, since that may have freed the quota it needs."""
         return self._pop(gate) if self._gates and (gate := self._gates.get(_flow(finished))) else None
 
-    def release_due(self, now_ms: int) -> Iterator[Entry]:
+    def release_due(self, now_ms: int) -> Iterator[QueueEntry]:
         """Yield the parked tasks that may pass now."""
-        for _ in range(RELEASES_PER_TURN):
+        for _ in range(RELEASES_PER_TICK):
             if self.next_timer_ms > now_ms:
                 return
             at_ms, flow = heapq.heappop(self._timers)
@@ -112,7 +112,7 @@ class FlowGates:
             self._gates[flow].wake_ms = at_ms
             heapq.heappush(self._timers, (at_ms, flow))
 
-    def _pop(self, gate: _Gate) -> Entry | None:
+    def _pop(self, gate: _Gate) -> QueueEntry | None:
         while gate.parked:
             entry = heapq.heappop(gate.parked)[2]
             if entry.phase is Phase.THROTTLED:

@@ -87,14 +87,14 @@ from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.blobs import AttemptBlobs, Stored
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.holder import Held, Holder
-from worker_agent.tasks.executor.lines import LineLimiter
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
-from worker_agent.tasks.executor.pause import FULL, Pause, TimeLimit, resident_s
+from worker_agent.tasks.executor.log_limit import LineLimiter
 from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.residents import Reservation, Residents
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.executor.usage import AttemptUsage
+from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter, in_memory_s
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
@@ -127,11 +127,11 @@ class Services(NamedTuple):
     sandboxes: Sandboxes
     residents: Residents
     recorded: RecordedMetrics
-    idle_attempts: set[Attempt]
+    idle_attempts: set[ExecutorAttempt]
     terminal: Terminal | None = None
 
 
-class Attempt:
+class ExecutorAttempt:
     """Runs an assignment, and serves the requests of its handler. `task` ends once the owner has the result."""
 
     def __init__(self, held: Held, services: Services) -> None:
@@ -151,7 +151,7 @@ class Attempt:
         self._may_be_full = assignment.may_be_full
         self._inputs = InputRecorder()
         self._limit = TimeLimit(assignment, services.clock, self._time_out)
-        self.pause = Pause(services.clock, self._on_pause)
+        self.waiter = Waiter(services.clock, self._on_wait_change)
         self._calls: set[asyncio.Future[Any]] = set()
         self._report = AttemptReport()
         self._progress_due_s = services.clock.monotonic() + PROGRESS_REPORT_S
@@ -159,7 +159,7 @@ class Attempt:
         self.reservation: Reservation | None = None
         """Set if the task runs a resident. It then has memory instead of a slot and an allocation."""
         if assignment.resident_memory_mb:
-            self.reservation = Reservation(assignment.resident_memory_mb, partial(self.pause.signal, EVICT))
+            self.reservation = Reservation(assignment.resident_memory_mb, partial(self.waiter.signal, EVICT))
             self.reservation.idle_s = lambda: self._sandbox.idle_s if self._sandbox else 0
         self.key = (assignment.task_id, assignment.attempt)
         self.user = assignment.user
@@ -171,7 +171,7 @@ class Attempt:
     @property
     def is_waiting(self) -> bool:
         """Whether the attempt holds no slot, because it is idle, awaits a child or runs a resident."""
-        return bool(self._awaited_children or self.reservation) or self.pause.is_idle
+        return bool(self._awaited_children or self.reservation) or self.waiter.is_idle
 
     def stop(self, outcome: Outcome, reason: str) -> None:
         """Stop the handler and report this outcome, unless it has already ended."""
@@ -179,19 +179,19 @@ class Attempt:
 
     def leave(self) -> None:
         """Start no new step, and suspend instead of waiting in memory. The task is released once its steps finish."""
-        self.pause.leave()
+        self.waiter.leave()
         if not self.reservation or (self._process and self._process.is_disconnected):  # A crash must count as one.
             return
         if self.reservation.state in ("queued", "starting"):
             self.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "its start was called off")
         else:
-            self.pause.signal(LEAVE)
+            self.waiter.signal(LEAVE)
             self._report_resident("stopping")  # The handler may be busy, and no more turns must come here.
 
     def _on_notice(self, notice: AttemptNotice) -> None:
         self.grant = notice.grant or self.grant
         if notice.signals or notice.must_yield:
-            self.pause.notify(notice)
+            self.waiter.notify(notice)
         if notice.must_leave:
             self.leave()
         if notice.is_cancelled:
@@ -292,8 +292,8 @@ class Attempt:
             self._lines.close()
             if result.outcome in FAILED_OUTCOMES and (inputs := self._inputs.encode()):
                 self._add_record(task_pb2.JournalEntry(kind="inputs", value=inputs))
-            if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.pause.condition:
-                result.wait.CopyFrom(self.pause.condition)
+            if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.waiter.condition:
+                result.wait.CopyFrom(self.waiter.condition)
             self._send_report()
             self._has_ended = True
             if self._held.is_current:
@@ -409,8 +409,8 @@ class Attempt:
                 return until_s - now_s
             await asyncio.sleep(from_s - now_s)
 
-    def _on_pause(self) -> None:
-        is_idle, idle_attempts, report = self.pause.is_idle, self._services.idle_attempts, self._report
+    def _on_wait_change(self) -> None:
+        is_idle, idle_attempts, report = self.waiter.is_idle, self._services.idle_attempts, self._report
         # A crash also ends the wait. Do not report that, so that the owner knows that the handler was idle.
         if self._has_ended or self._stopped or (self._process and self._process.is_disconnected):
             return
@@ -422,7 +422,7 @@ class Attempt:
             report.idle_since_unix_ms = now_ms if is_idle else 0
             self._update_slot()
         report.ClearField("wait")
-        if wait := self.pause.current_wait():
+        if wait := self.waiter.current_wait():
             report.wait.CopyFrom(wait)
         self._send_report()
 
@@ -440,7 +440,7 @@ class Attempt:
         if self._process and not 0 < assignment.deadline_unix_ms <= self._clock.wall_ms() + DEADLINE_SLACK_MS:
             left_s, step = await self._process.out_of_time(self)
         if left_s:
-            self._limit.update(self.pause.is_idle, renews=True, extra_s=left_s)
+            self._limit.update(self.waiter.is_idle, renews=True, extra_s=left_s)
             return
         reason = f"timed out after {assignment.timeout_s:g} s"
         if step:
@@ -467,7 +467,7 @@ class Attempt:
 
     def _append(self, request: Append) -> asyncio.Future[Any]:
         if request.is_progress:
-            self._limit.update(self.pause.is_idle, renews=True)
+            self._limit.update(self.waiter.is_idle, renews=True)
         if request.is_lazy:
             self.link.append(request)
             return resolved(None)
@@ -479,7 +479,7 @@ class Attempt:
 
     def _start_ms(self) -> int | None:
         """Return the current time if a step may start without first asking the owner, or else None."""
-        may_start = not self._may_be_full and self._stopped is None and not self.pause.must_leave
+        may_start = not self._may_be_full and self._stopped is None and not self.waiter.must_leave
         return self._clock.wall_ms() if may_start and self.link.is_confirmed else None
 
     async def serve(self, request: RuntimeRequest) -> Response:
@@ -539,7 +539,7 @@ class Attempt:
                 if not frees_space:
                     await self._check_room()
                 await link.confirm()
-                return request.respond(0 if self.pause.must_leave else self._clock.wall_ms())
+                return request.respond(0 if self.waiter.must_leave else self._clock.wall_ms())
             case Now():
                 return request.respond(self._clock.wall_ms() + 1)  # Rounded up, so that no wait is short.
             case Commit(changes, entries):
@@ -547,17 +547,17 @@ class Attempt:
                 link.forget_reads(has_committed=True)
                 self._lines.renew()
                 self._limit.update(is_idle=False, renews=True)
-                self.pause.note_commit()
+                self.waiter.note_commit()
                 return request.respond(None)
             case Linger():
                 linger_s = min(PATIENCE_S * (2 ** min(self._assignment.pauses, 30) - 1), self._assignment.timeout_s)
                 if len(self._services.idle_attempts) < FULL:
-                    await self.quotas.wait_unallocated(self.pause.linger(linger_s), lambda _: False)
+                    await self.quotas.wait_unallocated(self.waiter.linger(linger_s), lambda _: False)
                 return request.respond(None)
             case Wait():
                 return request.respond(await self._wait(request))
             case DropSignals(ids):
-                if dropped := self.pause.drop_signals(ids):
+                if dropped := self.waiter.drop_signals(ids):
                     link.drop_signals(dropped)
                 return request.respond(None)
             case ReserveTokens():
@@ -583,7 +583,7 @@ class Attempt:
                 assert_never(request)
 
     async def _wait(self, request: Wait) -> Wakeup:
-        stay_s = resident_s(request, self.link.steps, len(self._services.idle_attempts))
+        stay_s = in_memory_s(request, self.link.steps, len(self._services.idle_attempts))
         # Count from the start of the wait, so that background steps cannot keep the attempt in memory forever.
         if request.since_unix_ms and not request.children:
             stay_s -= max(0, self._clock.wall_ms() - request.since_unix_ms) / 1000
@@ -593,8 +593,8 @@ class Attempt:
                 self._lines.renew()
         # For a child, `_wait_for_child` releases the quota allocation itself.
         if request.activity == "running" or request.children or self.reservation:
-            return await self.pause.wait(request, stay_s)
-        return await self.quotas.wait_unallocated(self.pause.wait(request, stay_s), lambda each: not each.must_suspend)
+            return await self.waiter.wait(request, stay_s)
+        return await self.quotas.wait_unallocated(self.waiter.wait(request, stay_s), lambda each: not each.must_suspend)
 
     async def _check_room(self) -> None:
         """End the attempt before another paid step if this handler's commits are refused for a full user state."""

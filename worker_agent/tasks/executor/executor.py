@@ -38,7 +38,7 @@ from worker_agent.runtime.cache.tuning import CacheTuning
 from worker_agent.runtime.channel import ChannelClosed
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.service import Sandboxes
-from worker_agent.tasks.executor.attempt import Attempt, Services
+from worker_agent.tasks.executor.attempt import ExecutorAttempt, Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp
@@ -97,7 +97,7 @@ class Executor:
         self._holder = Holder(clock, random.Random(), self._lease_s, config.session.suspect_s, self._start_attempt)
         self._hello = dispatch_pb2.InstanceHello(instance_id=settings.id)
         self._streams = Streams(self._holder, self._hello, cluster.task_router.calls, clock, self._lease_s)
-        self._attempts: dict[asyncio.Task[None], Attempt] = {}
+        self._attempts: dict[asyncio.Task[None], ExecutorAttempt] = {}
         self._offered: dict[str, list[str]] = {}
         """The task names of each pool. A pool that a reload has dropped has none."""
         self._services = Services(
@@ -138,7 +138,7 @@ class Executor:
         """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
         if self._terminal:
             await self._terminal.connect()
-        await in_thread(self.sandboxes.claim_cgroup, self._directory)
+        await in_thread(self.sandboxes.adopt_cgroup, self._directory)
         probe = asyncio.create_task(self.sandboxes.probe())
         try:
             app = await self._supervisor.load()
@@ -427,7 +427,7 @@ class Executor:
         return task.pool == pool or not task.cross_user or is_trusted
 
     def _start_attempt(self, held: Held) -> Listener:
-        attempt = Attempt(held, self._services)
+        attempt = ExecutorAttempt(held, self._services)
         self._attempts[attempt.task] = attempt
         attempt.task.add_done_callback(self._attempts.pop)
         return attempt.link

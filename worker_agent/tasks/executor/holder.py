@@ -150,7 +150,7 @@ class Holder:
 
     def _on_slots_changed(self, pool: str, *concerned: Stream) -> None:
         self._has_changed_loads = True
-        for stream in (*concerned, *self.pools[pool].grant(self._clock.monotonic())):
+        for stream in (*concerned, *self.pools[pool].allot(self._clock.monotonic())):
             assert isinstance(stream, Stream)
             stream.due_loads.add(pool)
             stream.wake()

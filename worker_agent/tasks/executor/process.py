@@ -39,7 +39,7 @@ from worker_agent.handler.commands import (
     Load,
     OutOfTime,
     Ping,
-    Run,
+    RunAttempt,
     RunResult,
     Snapshot,
     Start,
@@ -112,7 +112,7 @@ class LoadedApp(NamedTuple):
 
 
 class RunningAttempt(Protocol):
-    """The part of `Attempt` that its process and the supervisor use."""
+    """The part of `ExecutorAttempt` that its process and the supervisor use."""
 
     user: str
 
@@ -242,7 +242,7 @@ class HandlerProcess:
             ChannelClosed: The process died. See `exit_reason`.
         """
         number, output_start = next(self._numbers), self._output_chars
-        reply = self.call(Run(number, invocation))
+        reply = self.call(RunAttempt(number, invocation))
         self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
         self.activity.note()
         self.has_worked = True

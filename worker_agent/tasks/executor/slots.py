@@ -1,12 +1,12 @@
 """Allocate the slots of one pool of an instance among the dispatchers. Pure.
 
 The instance alone decides. While slots are free, it accepts what dispatchers offer. When the pool is full, they
-announce their demand, and each freed slot is *granted* to the most urgent demand. Ties are broken at random, weighted
+announce their demand, and each freed slot is *allotted* to the most urgent demand. Ties are broken at random, weighted
 by the number of waiting users. That dispatcher then chooses the task. This is Sparrow's late binding (Ousterhout et al.
 2013).
 
-A grant lasts as long as its demand, and a demand expires unless it is renewed, so a frozen dispatcher keeps no slot. A
-demand that is past its SLA gets one slot in ten ahead of any class but P0.
+An allotment lasts as long as its demand, and a demand expires unless it is renewed, so a frozen dispatcher keeps no
+slot. A demand that is past its SLA gets one slot in ten ahead of any class but P0.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from coordinator.api.v1.dispatch_pb2 import PoolDemand
 
 DEMAND_S = 1.5
 """A demand expires after this long, which is three times the period at which dispatchers renew it."""
-AGEING_GRANTS = 9
+AGEING_ALLOTMENTS = 9
 SHARED_S = 600.0
 
 
 class Slots:
-    """The slots of one pool. Any hashable can identify a dispatcher. Call `grant` after any change."""
+    """The slots of one pool. Any hashable can identify a dispatcher. Call `allot` after any change."""
 
     def __init__(self, rng: Random) -> None:
         self.slots = 0
@@ -38,7 +38,7 @@ class Slots:
         self._rng = rng
         self._reserved = self._ordinary = self._passed_over = 0
         self._demands: dict[Hashable, tuple[PoolDemand, float]] = {}
-        self._granted = Counter[Hashable]()
+        self._allotted = Counter[Hashable]()
         self._users = [("", -SHARED_S * 2)] * 2
         """The last two users whose tasks it accepted, and when."""
 
@@ -51,7 +51,7 @@ class Slots:
         """Return how many tasks of a dispatcher it would accept, and how many that are not P0."""
         free = self.slots - self.busy if self.spare is None else min(self.slots - self.busy, self.spare)
         unreserved = self.slots - self._reserved - self._ordinary
-        for other, count in self._granted.items():
+        for other, count in self._allotted.items():
             if other != dispatcher:
                 free -= count
                 unreserved -= count if self._demands[other][0].priority != P0 else 0
@@ -65,8 +65,8 @@ class Slots:
         """Occupy a slot for an offered task, or return False."""
         if not self.free_for(dispatcher)[priority != P0]:
             return False
-        if self._granted[dispatcher]:
-            self._granted[dispatcher] -= 1
+        if self._allotted[dispatcher]:
+            self._allotted[dispatcher] -= 1
         self._users = [self._users[self._users[1][0] != user], (user, now_s)]
         self.occupy(priority, 1)
         return True
@@ -77,21 +77,21 @@ class Slots:
         self._ordinary += change if priority != P0 else 0
 
     def set_demand(self, dispatcher: Hashable, demand: PoolDemand, now_s: float) -> None:
-        """Replace a dispatcher's demand. Its grants go back if it is less urgent now, or needs fewer."""
-        old, granted = self._demands.get(dispatcher), self._granted[dispatcher]
+        """Replace a dispatcher's demand. Its allotments go back if it is less urgent now, or needs fewer."""
+        old, count = self._demands.get(dispatcher), self._allotted[dispatcher]
         self._reserved = demand.reserved_slots
         self.drop(dispatcher)
         if demand.priority and demand.tasks:
             self._demands[dispatcher] = demand, now_s
-            self._granted[dispatcher] = min(granted, demand.tasks) if old and old[0].priority >= demand.priority else 0
+            self._allotted[dispatcher] = min(count, demand.tasks) if old and old[0].priority >= demand.priority else 0
 
     def drop(self, dispatcher: Hashable) -> None:
-        """Forget a dispatcher's demand and grants."""
+        """Forget a dispatcher's demand and allotments."""
         self._demands.pop(dispatcher, None)
-        self._granted.pop(dispatcher, None)
+        self._allotted.pop(dispatcher, None)
 
-    def grant(self, now_s: float) -> list[Hashable]:
-        """Grant the free slots to the dispatchers with demand, and return the dispatcher of each new grant."""
+    def allot(self, now_s: float) -> list[Hashable]:
+        """Allot the free slots to the dispatchers with demand, and return the dispatcher of each new allotment."""
         for dispatcher in [each for each, (_, heard_s) in self._demands.items() if now_s >= heard_s + DEMAND_S]:
             self.drop(dispatcher)
         chosen: list[Hashable] = []
@@ -100,12 +100,12 @@ class Slots:
             wanted = {
                 each: demand
                 for each, (demand, _) in self._demands.items()
-                if free[demand.priority != P0] and self._granted[each] < demand.tasks
+                if free[demand.priority != P0] and self._allotted[each] < demand.tasks
             }
             if not wanted:
                 break
             chosen.append(dispatcher := self._choose(wanted))
-            self._granted[dispatcher] += 1
+            self._allotted[dispatcher] += 1
         return chosen
 
     def _choose(self, wanted: dict[Hashable, PoolDemand]) -> Hashable:
@@ -114,6 +114,6 @@ class Slots:
         if first != P0 and (
             overdue := [name for name, each in wanted.items() if each.priority > first and each.is_overdue]
         ):
-            self._passed_over = (self._passed_over + 1) % (AGEING_GRANTS + 1)
+            self._passed_over = (self._passed_over + 1) % (AGEING_ALLOTMENTS + 1)
             rivals = rivals if self._passed_over else overdue
         return self._rng.choices(rivals, [max(wanted[each].users, 0.01) for each in rivals])[0]

@@ -61,10 +61,10 @@ from worker_agent.data.state.writes import Accept, Refuse
 from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
 from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
 from worker_agent.tasks.dispatcher.queues import Phase
-from worker_agent.tasks.owner import admission, letters, lifecycle, lines, queries, residents, secrets, threads
-from worker_agent.tasks.owner.lines import LiveTask
+from worker_agent.tasks.owner import admission, letters, lifecycle, queries, residents, secrets, serial, threads
 from worker_agent.tasks.owner.requests import CheckChild, Watch
 from worker_agent.tasks.owner.rows import LINES, OUTPUTS, RELATIVES, RETRACTIONS, ROW_BYTES, STEPS, Tails, log_prefix
+from worker_agent.tasks.owner.serial import LiveTask
 
 STORE_S = 0.75
 """How long a lazy write may stay in memory. Adding `node.CHECK_S`, it is stored within a second."""
@@ -90,7 +90,7 @@ RECHECK_S_MIN, RECHECK_S_MAX = 0.1, 3.0
 """Bounds of the interval at which a running task polls the tasks that it awaits. The interval doubles each time."""
 
 
-class Attempt(Claim):
+class OwnerAttempt(Claim):
     """A running task. Create it with `start` or `adopt`."""
 
     entry: LiveTask
@@ -302,7 +302,7 @@ class Attempt(Claim):
             if any(self._has_ended(each) for each in task.wait.children):
                 lifecycle.wake(task, now_ms)
             if result.steps_aside or result.wait.is_committed or task.pauses:
-                lines.leave(entry, task.outputs)
+                serial.leave(entry, task.outputs)
             owner.notify(home, task.id)
         owner.place(home, row)
         if task.state == lifecycle.WAITING and (task.outage_unix_ms or task.pauses):
@@ -312,7 +312,7 @@ class Attempt(Claim):
     def _tell_of_obstacle(self) -> None:
         """Wake the readers of this task, of the tasks in line behind it, and of its ancestors."""
         owner, line, row = self.owner, self.entry.line, self.row
-        for each in islice(line.tasks, lines.SEARCHED_MAX) if line else [self.entry]:
+        for each in islice(line.tasks, serial.SEARCHED_MAX) if line else [self.entry]:
             owner.notify(self.home, each.id)
         for _ in range(queries.RELATIVES_DEPTH_MAX):
             if not row.task.caller_id or (caller := owner.row(self.home, row.task.caller_id)) is None:
@@ -474,7 +474,7 @@ class Attempt(Claim):
         elif self.home.live_bytes + self.home.totals.bytes > USER_BUDGETS * bytes_max:
             raise PayloadTooLarge(
                 f"the journals of its user's unfinished tasks and dead letters exceed {USER_BUDGETS} times "
-                "tasks.history_bytes_max; cancel some tasks or drop dead letters, and then replay this one"
+                "tasks.history_bytes_max; cancel some tasks or drop dead letters, and then redrive this one"
             )
         retractions = [each for each in write.outputs if each.kind != "output"]
         if not all(map(_is_retraction, retractions)):
@@ -566,7 +566,7 @@ class Attempt(Claim):
             owner.touch_schedule(home, name)
         for child in children:
             self._submit(child, None)
-        lines.merge(self.entry, self.row, changes.taken[: model.TAKEN_MAX])
+        serial.merge(self.entry, self.row, changes.taken[: model.TAKEN_MAX])
         return True
 
     def _state_write(self, changes: TurnChanges, now_ms: int) -> WriteRequest:
@@ -641,7 +641,7 @@ class Attempt(Claim):
                     elif number in numbers:
                         numbers.remove(number)
             case "take":
-                self._reply(number, AttemptReply(tasks=lines.take(self.entry, self.task, request.take)))
+                self._reply(number, AttemptReply(tasks=serial.take(self.entry, self.task, request.take)))
             case "read_thread":
                 self._reply(number, AttemptReply(thread_page=threads.read(home, request.read_thread, Scope())))
             case "list_threads":

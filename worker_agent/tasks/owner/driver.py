@@ -1,7 +1,7 @@
 """Run a `Node` on an event loop: submit its batches, and delay replies to callers until they are durable.
 
-In this module and in node.py, a *turn* is a group of calls into the node whose writes are submitted together, usually
-those of one event-loop iteration. It is unrelated to a turn of a conversation.
+In this module and in node.py, a *tick* is a group of calls into the node whose writes are submitted together, usually
+those of one event-loop iteration.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 BUSY_COMMITS = 4
 BUSY_S, GATHER_S = 0.1, 0.015
-"""Group commit under load: for `BUSY_S` after `BUSY_COMMITS` commits were in flight at once, each turn collects changes
+"""Group commit under load: for `BUSY_S` after `BUSY_COMMITS` commits were in flight at once, each tick collects changes
 for `GATHER_S`. The changes then share disk syncs and messages, which are most of a commit's cost."""
 
 
@@ -80,7 +80,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._call_later = call_later or self._loop.call_later
         self._gathers = call_later is None  # A virtual clock would not end the wait.
-        self._is_turn_due = False
+        self._is_tick_due = False
         self._in_flight = 0
         self._busy_until_s = -math.inf
         self._timer: Timer | None = None
@@ -114,7 +114,7 @@ class Driver:
                 answer.set_exception(
                     (OutcomeUnknown if is_change else NotPrimary)(f"the task's owner stopped: {cause}")
                 )
-        self._request_turn()
+        self._request_tick()
         tenure.on_discarded()
 
     def close(self) -> None:
@@ -142,8 +142,8 @@ class Driver:
         finally:
             # Other writers of a user's state assume that an accepted change is in the log before their own.
             if self.node.context.has_state_writes:
-                self._end_turn()
-            self._request_turn()
+                self._end_tick()
+            self._request_tick()
 
     async def ask(self, home: Home, event: Callable[[], T], *, is_change: bool = False) -> T:
         """Like `apply`, but return or raise only once all changes that the result depends on are durable.
@@ -170,7 +170,7 @@ class Driver:
             return answer
         tenure.answers[answer] = is_change
         home.later(self._answer, tenure, answer)
-        self._request_turn()
+        self._request_tick()
         return answer
 
     def settle_all(self, homes: Collection[Home]) -> Awaitable[object]:
@@ -202,32 +202,32 @@ class Driver:
             self.discard(each, str(error) if isinstance(error, CoordinatorError | Unreadable) else "internal error")
         return NotPrimary("the owner of the task is restarting")
 
-    # Turns
+    # Ticks
 
     def flush(self) -> None:
         """Submit the changes so far, so that they precede another writer's in the log."""
-        self._end_turn()
+        self._end_tick()
 
-    def _request_turn(self) -> None:
-        if not self._is_turn_due:
-            self._is_turn_due = True
+    def _request_tick(self) -> None:
+        if not self._is_tick_due:
+            self._is_tick_due = True
             if self._gathers and self._loop.time() < self._busy_until_s:
-                self._loop.call_later(GATHER_S, self._on_turn_due)
+                self._loop.call_later(GATHER_S, self._on_tick_due)
             else:
-                self._loop.call_soon(self._on_turn_due)
+                self._loop.call_soon(self._on_tick_due)
 
-    def _on_turn_due(self) -> None:
-        self._is_turn_due = False
-        self._end_turn()
+    def _on_tick_due(self) -> None:
+        self._is_tick_due = False
+        self._end_tick()
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at_s = None, math.inf
-        self._end_turn()
+        self._end_tick()
 
-    def _end_turn(self) -> None:
+    def _end_tick(self) -> None:
         node, context = self.node, self.node.context
         try:
-            batches = node.end_turn()
+            batches = node.end_tick()
         except Exception as error:
             self._fail(error)
             batches = []

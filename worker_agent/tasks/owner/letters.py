@@ -144,9 +144,9 @@ def _apply(owner: Owner, letter: Letter) -> list[Task]:
         owner.cancel(home, row, is_descendant=True)
     elif kind == "watch":
         task = (row := owner.current(home, row)).task
-        is_own_failure = task.state in model.REPLAYABLE_STATES and task.caller_id == letter.sender_id
+        is_own_failure = task.state in model.REDRIVABLE_STATES and task.caller_id == letter.sender_id
         if is_own_failure and task.run_unix_ms < letter.run_unix_ms and task.finished_unix_ms <= letter.run_unix_ms:
-            owner.replay(home, row)
+            owner.redrive(home, row)
         if task.state in model.FINAL_STATES:
             outcome = Task(id=task_id, name=task.name, user=task.user, state=task.state, error=task.error)
             outcome.result, outcome.expires_unix_ms = queries.result_of(home, task), task.expires_unix_ms

@@ -21,7 +21,7 @@ from coordinator.features.tasks.model import (
     CLASSES,
     ERROR_CHARS_MAX,
     NEVER_MS,
-    REPLAYABLE_STATES,
+    REDRIVABLE_STATES,
     RETRIED_OUTCOMES,
     state_name,
 )
@@ -40,7 +40,7 @@ TRANSITIONS = {
     WAITING: {RUNNING, TAKEN, FAILED, CANCELLED, EXPIRED},
     TAKEN: {WAITING, SUCCEEDED, FAILED, CANCELLED, EXPIRED},
     RUNNING: {WAITING, SUCCEEDED, FORWARDED, FAILED, CANCELLED, EXPIRED},
-    FAILED: {WAITING},  # An operator replays a dead letter.
+    FAILED: {WAITING},  # An operator redrives a dead letter.
     EXPIRED: {WAITING},
 }
 ATTEMPTS_KEPT = 10
@@ -68,7 +68,7 @@ def finish(row: TaskRow, state: task_pb2.TaskState.ValueType, now_ms: int, error
     move(task := row.task, state)
     task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
     task.ClearField("wait")
-    if task.signals and state not in REPLAYABLE_STATES and state != FORWARDED:
+    if task.signals and state not in REDRIVABLE_STATES and state != FORWARDED:
         drop_signals(row, [each.id for each in task.signals])
 
 
@@ -207,7 +207,7 @@ def wake(task: Task, now_ms: int) -> None:
     task.latency_origin_unix_ms += max(0, task.due_unix_ms - task.attempts[-1].finished_unix_ms)
 
 
-def replay(task: Task, now_ms: int) -> None:
+def redrive(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     move(task, WAITING)
     note_progress(task)

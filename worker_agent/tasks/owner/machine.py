@@ -1,7 +1,7 @@
 """The state machine for one shard's tasks: submission, queueing, storage, timers, signals and completion. Pure.
 
 Methods change memory and add rows to their home's batch (see rows.py). A method that raises CoordinatorError has
-changed nothing. The caller delays its reply with `Home.later`, submits the batches that `end_turn` returns, and reports
+changed nothing. The caller delays its reply with `Home.later`, submits the batches that `end_tick` returns, and reports
 each durable one to `Home.complete`.
 """
 
@@ -48,20 +48,19 @@ from worker_agent.data.storage.interface import Reader
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 from worker_agent.tasks.owner import (
     admission,
     letters,
     lifecycle,
-    lines,
     queries,
     questions,
     residents,
     retention,
+    serial,
     threads,
 )
-from worker_agent.tasks.owner.attempts import Attempt
-from worker_agent.tasks.owner.lines import LiveTask
+from worker_agent.tasks.owner.attempts import OwnerAttempt
 from worker_agent.tasks.owner.requests import Job, Recheck, VisitSchedule
 from worker_agent.tasks.owner.rows import (
     ARGUMENTS,
@@ -76,10 +75,11 @@ from worker_agent.tasks.owner.rows import (
     log_prefix,
     token_of,
 )
+from worker_agent.tasks.owner.serial import LiveTask
 
 INLINE_CHARS = 512
 """Longer arguments get a row of their own, because a running task's row is written with each step."""
-RESIDENT_MS = 300_000
+IN_MEMORY_MS = 300_000
 """A task stays in memory through a retry's delay, or a wait under a deadline, of up to this length."""
 RECHECK_MS_MIN, RECHECK_MS_MAX = 3_000, 3_600_000
 """Bounds of the interval at which a suspended task polls the tasks that it awaits. The interval doubles each time."""
@@ -122,11 +122,11 @@ class Owner:
         self.settings = context.dispatcher.settings
         self.homes: dict[str, Home] = {}
         self.entries: dict[str, LiveTask] = {}
-        self.attempts: dict[Attempt, None] = {}
+        self.attempts: dict[OwnerAttempt, None] = {}
         self.loop_users: dict[str, set[str]] = {}
         """By task, the users who may have enabled its loop. Visits add to them, and `sync_loop` removes the others."""
         self.batches: list[Batch] = []
-        """The batches that `end_turn` has not returned yet."""
+        """The batches that `end_tick` has not returned yet."""
         self.gate = Home(JOURNAL_PREFIX, self)
         """An empty home. Replies that concern no real home use its `later` to confirm that this owner is current."""
         self.is_loaded = self.is_closed = self.is_stalled = False
@@ -135,12 +135,12 @@ class Owner:
         self.on_over_budget: Callable[[], None] = lambda: None
         self._homes_at: dict[int, list[Home]] = {}
         self._rows: dict[str, TaskRow] = {}
-        """The rows read or written since the last `end_turn`, so that each task has only one row object."""
+        """The rows read or written since the last `end_tick`, so that each task has only one row object."""
         self._timers: list[tuple[float, int, LiveTask | Home]] = []
         """A heap. Obsolete items are skipped."""
         self._unarmed: list[LiveTask] = []
-        """Tasks queued since the last `end_turn`, which sets their timers. Most start before that and need none."""
-        self._parked: list[Entry] = []
+        """Tasks queued since the last `end_tick`, which sets their timers. Most start before that and need none."""
+        self._parked: list[QueueEntry] = []
         self._telling: deque[tuple[Home, str]] = deque()
         self._ticks = itertools.count()
         self._sequence = 1000 * self.clock.wall_ms()
@@ -160,7 +160,7 @@ class Owner:
             yield
         for entry, row in running:
             self.move(entry, Phase.RUNNING)
-            Attempt.adopt(entry, row)
+            OwnerAttempt.adopt(entry, row)
         queued.sort(key=lambda item: item[0])
         for count, (_, entry) in enumerate(queued, 1):
             if entry.phase is None and self.entries.get(entry.id) is entry:
@@ -175,7 +175,7 @@ class Owner:
         if home.generation.is_erasing:
             return
         retention.set_stored_bytes(home, home.read(lambda reader: journal_bytes(reader, home.name)))
-        serial: list[tuple[int, str, bool, LiveTask]] = []
+        in_line: list[tuple[int, str, bool, LiveTask]] = []
         after, now_ms = "", self.clock.wall_ms()
         while page := home.scan(LIVE, after):
             for _, value in page:
@@ -184,7 +184,7 @@ class Owner:
                 home.live_bytes += row.counted_bytes
                 self.note_sequence(row.place)
                 if entry.memory_mb:
-                    home.residents[task.name] = residents.Resident(entry)
+                    home.residents[task.name] = residents.LiveResident(entry)
                 if task.state == lifecycle.RUNNING:
                     running.append((entry, row))
                 elif task.state == lifecycle.WAITING:
@@ -195,13 +195,13 @@ class Owner:
                 if task.attempts:
                     self.dispatcher.pool(entry.pool).track(entry, task)
                 if row.line:
-                    serial.append((row.place, row.line, task.state == lifecycle.TAKEN, entry))
+                    in_line.append((row.place, row.line, task.state == lifecycle.TAKEN, entry))
             after = page[-1][0]
             yield
-        for _, name, is_taken, entry in sorted(serial, key=lambda item: item[0]):
-            lines.join(entry, name)
+        for _, name, is_taken, entry in sorted(in_line, key=lambda item: item[0]):
+            serial.join(entry, name)
             if is_taken:
-                home.lines[name].reserved[entry] = lines.UNSTORED_OUTPUTS_MAX
+                home.lines[name].reserved[entry] = serial.UNSTORED_OUTPUTS_MAX
                 self.move(entry, Phase.TAKEN)
         for key in home.keys(TIMER_PREFIX, 1):
             self.arm(home, _timer_ms(key))
@@ -298,7 +298,7 @@ class Owner:
         return row
 
     def remember(self, row: TaskRow) -> None:
-        """Cache a row object, so that `row` returns it until the next `end_turn`."""
+        """Cache a row object, so that `row` returns it until the next `end_tick`."""
         self._rows[row.task.id] = row
 
     def discard(self, home: Home, row: TaskRow) -> None:
@@ -365,12 +365,12 @@ class Owner:
             home.apply(attachments)
         self._add(entry, row, submission.message if task.thread else None)
         if interrupts:
-            lines.interrupt(entry, task)
+            serial.interrupt(entry, task)
         return True
 
     def add_resident(self, home: Home, task: Task) -> None:
         """Store and queue the task of a resident that has none."""
-        home.residents[task.name] = residents.Resident(entry := LiveTask(task, home))
+        home.residents[task.name] = residents.LiveResident(entry := LiveTask(task, home))
         self._add(entry, TaskRow(task=task, index=_NEW))
 
     def _add(self, entry: LiveTask, row: TaskRow, message: ThreadEvent | None = None) -> None:
@@ -406,7 +406,7 @@ class Owner:
             )
 
     def _line_wait_s(self, entry: LiveTask, task: Task) -> float:
-        line = entry.home.lines.get(lines.line_name(entry, task)) if task.serial else None
+        line = entry.home.lines.get(serial.line_name(entry, task)) if task.serial else None
         ahead = (
             itertools.islice(line.tasks, 1, deadlines.LINE_COUNTED_MAX) if line else ()
         )  # The head may be about to end.
@@ -452,8 +452,8 @@ class Owner:
         elif not row.place or (task.serial and not entry.line):
             row.place = self.next_sequence()
             if task.serial:
-                row.line = lines.line_name(entry, task)
-                lines.join(entry, row.line)
+                row.line = serial.line_name(entry, task)
+                serial.join(entry, row.line)
         self._set_timer(home, row, recheck_ms)
         self.store(home, row)
         self._queue(entry)
@@ -484,17 +484,17 @@ class Owner:
         else:
             self.dispatcher.pool(entry.pool).release(entry)
 
-    def move(self, entry: Entry, phase: Phase | None) -> None:
+    def move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Change the phase of a task in memory."""
         self.dispatcher.pool(entry.pool).move(entry, phase)
 
     def forget(self, entry: LiveTask, outputs: int = 0) -> None:
-        """Take a task out of memory. `outputs` is as for `lines.leave`."""
+        """Take a task out of memory. `outputs` is as for `serial.leave`."""
         self.move(entry, None)
         del self.entries[entry.id]
         for resident in entry.home.residents.values():
             resident.turns.pop(entry, None)
-        lines.leave(entry, outputs)
+        serial.leave(entry, outputs)
 
     def save(self, home: Home, row: TaskRow) -> None:
         """Store a change to a task's row that needs no `place`. A running attempt's unsaved entries are stored too."""
@@ -575,11 +575,11 @@ class Owner:
 
     # The dispatcher's calls
 
-    def start(self, entry: Entry, offer: Offer) -> None:
+    def start(self, entry: QueueEntry, offer: Offer) -> None:
         """Claim a ready task for an instance."""
-        Attempt.start(cast(LiveTask, entry), offer)
+        OwnerAttempt.start(cast(LiveTask, entry), offer)
 
-    def expire(self, entry: Entry, error: str = "") -> None:
+    def expire(self, entry: QueueEntry, error: str = "") -> None:
         """Expire a queued task, or extend its time to live if it was only held up by its line or a user suspension."""
         live, now_ms = cast(LiveTask, entry), self.clock.wall_ms()
         row = self.row_of(live)
@@ -608,7 +608,7 @@ class Owner:
         self.place(home, row)
         home.cut()
 
-    def resume(self, entry: Entry, version: str = "") -> None:
+    def resume(self, entry: QueueEntry, version: str = "") -> None:
         """Try a paused task again now, on an instance with this version of the app if there is one."""
         if (live := cast(LiveTask, entry)).is_suspended:
             live.due_ms, live.version = self.clock.wall_ms(), version
@@ -616,7 +616,7 @@ class Owner:
         elif live.attempt and version:
             live.attempt.ask_to_yield()
 
-    def park(self, entry: Entry) -> None:
+    def park(self, entry: QueueEntry) -> None:
         """Take a ready task out of its queue while this owner is stalled."""
         self.move(entry, Phase.STALLED)
         self._parked.append(entry)
@@ -630,7 +630,7 @@ class Owner:
                 if entry.phase is Phase.STALLED:
                     self.move(entry, Phase.READY)
 
-    def has_followers_in_line(self, entry: Entry) -> bool:
+    def has_followers_in_line(self, entry: QueueEntry) -> bool:
         """Return whether other serial tasks wait for a task."""
         line = cast(LiveTask, entry).line
         return line is not None and len(line.tasks) > 1
@@ -710,7 +710,7 @@ class Owner:
             row.watchers.append(watcher_id)
             self.save(home, row)
 
-    def replay(self, home: Home, row: TaskRow) -> None:
+    def redrive(self, home: Home, row: TaskRow) -> None:
         """Queue a dead letter or an expired task again. Raises Refused if its schedule has an unfinished run."""
         task, now_ms = row.task, self.clock.wall_ms()
         if task.resident_memory_mb:  # A newer task may be running it.
@@ -724,16 +724,16 @@ class Owner:
             if last and self.current(home, last).task.state not in model.FINAL_STATES:
                 raise Refused(
                     RefusalReason.PRECONDITION,
-                    f"did not replay task {task.id}, because schedule {task.schedule!r} of user {task.user!r} has an "
-                    "unfinished run; any other tasks were replayed. Try again after that run, or drop the task",
+                    f"did not redrive task {task.id}, because schedule {task.schedule!r} of user {task.user!r} has an "
+                    "unfinished run; any other tasks were redriven. Try again after that run, or drop the task",
                 )
-            schedule_status.claim_replay(status, task, now_ms)
+            schedule_status.claim_redrive(status, task, now_ms)
             mutation = Mutation(key=key, put=status.SerializeToString())
             verdict = home.evaluate(WriteRequest(user=home.name, mutations=[mutation], include_hidden=True))
             if not isinstance(verdict, Accept):
                 raise Overloaded(f"schedule {task.schedule!r} is being changed; try again", retry_after_s=0.1)
             home.apply(verdict)
-        lifecycle.replay(task, now_ms)
+        lifecycle.redrive(task, now_ms)
         if task.thread:
             threads.reopen_turn(home, task)
         row.cancels_children = False
@@ -929,7 +929,7 @@ class Owner:
             self.context.jobs.append(Recheck(self, awaiting))
         return count
 
-    def end_turn(self) -> list[Batch]:
+    def end_tick(self) -> list[Batch]:
         """Set the timers of newly queued tasks, and return the batches to submit, in order."""
         now_ms = self.clock.wall_ms()
         for entry in self._unarmed:
@@ -979,8 +979,8 @@ def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
         return True
     # Serial tasks are excluded: in memory, one would rejoin its line before it is due.
     if entry.continues and task.attempts and not task.serial:
-        return task.expires_unix_ms - now_ms <= RESIDENT_MS
-    return bool(task.attempts) and not task.HasField("wait") and task.due_unix_ms - now_ms <= RESIDENT_MS
+        return task.expires_unix_ms - now_ms <= IN_MEMORY_MS
+    return bool(task.attempts) and not task.HasField("wait") and task.due_unix_ms - now_ms <= IN_MEMORY_MS
 
 
 def _timer_ms(key: str) -> int:

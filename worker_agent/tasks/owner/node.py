@@ -1,7 +1,7 @@
 """All owners of one worker, their dispatcher, and the streams of the instances. Pure.
 
-One *turn* is any number of calls followed by `end_turn`. The caller submits the batches, starts `context.jobs`, and
-calls `end_turn` again at `wake_at_s`.
+One *tick* is any number of calls followed by `end_tick`. The caller submits the batches, starts `context.jobs`, and
+calls `end_tick` again at `wake_at_s`.
 
 An instance loses an attempt in these cases:
 
@@ -28,7 +28,7 @@ from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import Instance
-from worker_agent.tasks.owner.attempts import Attempt
+from worker_agent.tasks.owner.attempts import OwnerAttempt
 from worker_agent.tasks.owner.machine import Context, Owner
 from worker_agent.tasks.owner.requests import Probe, Recheck
 from worker_agent.tasks.owner.rows import Batch
@@ -107,7 +107,7 @@ class Node:
                 attempt.reclaim()
         return instance
 
-    def _has_restarted(self, attempt: Attempt) -> bool:
+    def _has_restarted(self, attempt: OwnerAttempt) -> bool:
         instance = attempt.instance
         is_old = (
             bool(instance.wake) and not attempt.offer and attempt.task.attempts[-1].incarnation != instance.incarnation
@@ -135,7 +135,7 @@ class Node:
     def on_frame(self, instance: Instance, frame: InstanceFrame) -> None:
         """Apply a frame from an instance's current stream."""
         self.dispatcher.on_frame(instance, frame)
-        claims = cast(dict[int, Attempt], instance.claims)
+        claims = cast(dict[int, OwnerAttempt], instance.claims)
         for message in frame.messages:
             # Ignore unknown attempts, which may have a new owner. If not, the instance lists them in `strays`.
             if (attempt := claims.get(message.attempt_id)) and not attempt.offer:
@@ -159,9 +159,9 @@ class Node:
                     revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
                     current.gate_of(task_id).later(instance.send, revocation)
 
-    # Turns
+    # Ticks
 
-    def end_turn(self) -> list[Batch]:
+    def end_tick(self) -> list[Batch]:
         """Fire the timers, fill the free slots, and return the batches to submit, in order."""
         now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
         if now_s >= self._check_at_s:
@@ -171,7 +171,7 @@ class Node:
         self.dispatcher.advance()
         batches: list[Batch] = []
         for owner in Owner.due(self.owners, -math.inf):
-            batches += owner.end_turn()
+            batches += owner.end_tick()
         if self._check_at_s == math.inf and any(each.attempts for each in self.owners):
             self._check_at_s = now_s + CHECK_S
         wake_ms = Owner.first_timer_ms(self.owners)
@@ -205,7 +205,7 @@ class Node:
             self._check_instance(instance, now_s, is_on_time)
         self._check_at_s = now_s + CHECK_S if self._suspects or any(each.attempts for each in self.owners) else math.inf
 
-    def _is_lost(self, attempt: Attempt, now_s: float) -> bool:
+    def _is_lost(self, attempt: OwnerAttempt, now_s: float) -> bool:
         quiet_s = now_s - attempt.heard_at_s
         is_silent = quiet_s >= LEASE_MARGIN * self._suspect_s
         if quiet_s >= LEASE_MARGIN * self.dispatcher.settings.lease_s:
@@ -218,7 +218,7 @@ class Node:
             return self._has_restarted(attempt)
         return True
 
-    def _keep(self, attempt: Attempt, now_s: float) -> None:
+    def _keep(self, attempt: OwnerAttempt, now_s: float) -> None:
         if now_s >= attempt.store_at_s:
             attempt.save()
         if attempt.instance.wake:
@@ -241,5 +241,5 @@ class Node:
             self.context.jobs.append(Probe(instance))
 
 
-def _attempts(instance: Instance) -> list[Attempt]:
-    return cast(list[Attempt], list(instance.claims.values()))
+def _attempts(instance: Instance) -> list[OwnerAttempt]:
+    return cast(list[OwnerAttempt], list(instance.claims.values()))

@@ -8,23 +8,23 @@ from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
 
 if TYPE_CHECKING:
     from worker_agent.tasks.dispatcher.instances import Instance
-    from worker_agent.tasks.owner.attempts import Attempt
+    from worker_agent.tasks.owner.attempts import OwnerAttempt
     from worker_agent.tasks.owner.machine import Owner
     from worker_agent.tasks.owner.rows import Home
 
 
 class CheckChild(NamedTuple):
-    """Validate a child's arguments, and call `Attempt.on_child_checked`."""
+    """Validate a child's arguments, and call `OwnerAttempt.on_child_checked`."""
 
-    attempt: Attempt
+    attempt: OwnerAttempt
     number: int
     child: ChildRequest
 
 
 class Watch(NamedTuple):
-    """Deliver a `watch` letter to another owner, and call `Attempt.on_watched`."""
+    """Deliver a `watch` letter to another owner, and call `OwnerAttempt.on_watched`."""
 
-    attempt: Attempt
+    attempt: OwnerAttempt
     letter: Letter
 
 

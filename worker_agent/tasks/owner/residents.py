@@ -26,8 +26,8 @@ from worker_agent.tasks.dispatcher.load import FAILING
 from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.admission import DURATION_S_MAX
-from worker_agent.tasks.owner.lines import LiveTask
 from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.serial import LiveTask
 
 RESIDENT = f"{JOURNAL_PREFIX}resident/"
 READY_STATES = ("idle", "busy")
@@ -41,7 +41,7 @@ QUOTA_RETRY_S = 900.0
 _QUEUED = (Phase.WAKING, Phase.READY, Phase.THROTTLED, Phase.STALLED)
 
 
-class Resident:
+class LiveResident:
     """A resident that has a task."""
 
     def __init__(self, entry: LiveTask) -> None:
@@ -227,7 +227,7 @@ def route(entry: LiveTask) -> None:
     owner.dispatcher.pool(entry.pool).release(entry)
 
 
-def _resident_of(entry: LiveTask) -> Resident | None:
+def _resident_of(entry: LiveTask) -> LiveResident | None:
     if entry.resident:
         return entry.home.residents.get(entry.resident)
     ready = (each for each in entry.home.residents.values() if each.is_ready)

@@ -15,7 +15,7 @@ from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
-from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS, REPLAYABLE_STATES
+from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS, REDRIVABLE_STATES
 from worker_agent.data.state.limits import journal_bytes
 from worker_agent.tasks.owner.rows import INDEX, LOG, PAGE_ROWS, RELATIVES, TASK, Home, index_key, log_prefix, token_of
 
@@ -28,7 +28,7 @@ TRIMMED_SHARE = 0.9
 """A shard that is over its budget shrinks to this share of it."""
 YOUNG_LEASES = 3
 """No task is deleted early within this many leases of its end, so that its caller can fetch the result."""
-SETTLED_STATES = {0} | (FINAL_STATES - REPLAYABLE_STATES)
+SETTLED_STATES = {0} | (FINAL_STATES - REDRIVABLE_STATES)
 """A task in one of these states does not run again. 0 stands for one that does not exist."""
 
 

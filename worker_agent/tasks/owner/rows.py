@@ -39,10 +39,10 @@ from worker_agent.data.state.writes import Accept, PendingWrite, Verdict
 from worker_agent.data.storage.interface import Reader
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.owner.lines import Line
     from worker_agent.tasks.owner.machine import Owner
     from worker_agent.tasks.owner.output import Subscriber
-    from worker_agent.tasks.owner.residents import Resident
+    from worker_agent.tasks.owner.residents import LiveResident
+    from worker_agent.tasks.owner.serial import Line
 
 T = TypeVar("T")
 Tails = dict[str, Sequence[bytes]]
@@ -128,7 +128,7 @@ class Home:
         self.newest_sequence: int | None = None
         """The highest sequence number in its indexes; None until it has been read."""
         self.lines: dict[str, Line] = {}
-        self.residents: dict[str, Resident] = {}
+        self.residents: dict[str, LiveResident] = {}
         """By name, those that have a task."""
         self.may_have_residents = True
         """False once a listing has found no resident's row, so that the next one need not read this home."""

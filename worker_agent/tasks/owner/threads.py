@@ -44,7 +44,7 @@ from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.rows import OUTPUTS, PAGE_BYTES, PAGE_ROWS, Home
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.owner.lines import LiveTask
+    from worker_agent.tasks.owner.serial import LiveTask
 
 EVENT_BYTES_MAX = 4 << 20
 ACCEPTED_SHARES = 2
@@ -74,7 +74,7 @@ def follower_key(thread: str) -> str:
     return f"/{thread}"
 
 
-class _Transcript:
+class _ThreadEdit:
     """One change of a thread, which creates it if necessary. Call `save` at the end."""
 
     def __init__(self, home: Home, thread: str, head: ThreadRow | None) -> None:
@@ -203,7 +203,7 @@ def _fullness(home: Home, shares: int) -> str:
 
 def begin_turn(home: Home, task: Task, message: ThreadEvent) -> None:
     """Store the message of a task that has passed `check_post`, and has its sequence."""
-    transcript = _Transcript(home, task.thread, read_head(home, task.thread))
+    transcript = _ThreadEdit(home, task.thread, read_head(home, task.thread))
     head = transcript.head
     head.sequence, head.thread.task = head.sequence or task.sequence, head.thread.task or task.name
     transcript.touch(message.text or message.attachments[0].filename)
@@ -221,9 +221,9 @@ def has_turn(home: Home, task: Task) -> bool:
 
 
 def reopen_turn(home: Home, task: Task) -> None:
-    """Let a dead letter that is replayed write to its thread again."""
+    """Let a dead letter that is redriven write to its thread again."""
     if has_turn(home, task):
-        transcript = _Transcript(home, task.thread, read_head(home, task.thread))
+        transcript = _ThreadEdit(home, task.thread, read_head(home, task.thread))
         turn = transcript.head.turns.add(id=task.id, position=task.thread_position, stored_outputs=task.outputs)
         turn.last_message = transcript.head.thread.length
         transcript.save()
@@ -242,7 +242,7 @@ def end_turn(home: Home, row: TaskRow, entry: LiveTask | None) -> None:
     if (found := _open_turn(home, task := row.task)) is None:
         return
     (head, turn), returned = found, ""
-    transcript = _Transcript(home, task.thread, head)
+    transcript = _ThreadEdit(home, task.thread, head)
     draft = Draft(draft_id(turn), 0) if task.taker_id else draft_of(home, row, turn, entry)
     text, reasoning = draft.joined()
     if task.result.startswith('"'):
@@ -294,19 +294,19 @@ def apply_changes(entry: LiveTask, row: TaskRow, changes: Iterable[ThreadChange]
         if kind in questions.EVENT_TYPES:
             questions.apply_event(task, event, home.owner.clock.wall_ms())
         if kind != "question" and (found := _open_turn(home, task)):
-            _add_to_turn(_Transcript(home, task.thread, found[0]), found[1], entry, row, event)
+            _add_to_turn(_ThreadEdit(home, task.thread, found[0]), found[1], entry, row, event)
 
 
 def _say(home: Home, thread: str, message: ThreadEvent, task_id: str) -> None:
     """Add a message that nobody has asked for."""
-    if not (transcript := _Transcript(home, thread, read_head(home, thread))).head.is_deleting:
+    if not (transcript := _ThreadEdit(home, thread, read_head(home, thread))).head.is_deleting:
         transcript.touch(message.text)
         transcript.head.sequence = transcript.head.sequence or transcript.head.updated_sequence
         transcript.append(message, task_id)
         transcript.save()
 
 
-def _add_to_turn(transcript: _Transcript, turn: TurnRow, entry: LiveTask, row: TaskRow, event: ThreadEvent) -> None:
+def _add_to_turn(transcript: _ThreadEdit, turn: TurnRow, entry: LiveTask, row: TaskRow, event: ThreadEvent) -> None:
     if event.type in ("assistant", "approval"):
         draft = draft_of(entry.home, row, turn, entry)
         message = event if event.type == "assistant" else ThreadEvent(type="assistant")

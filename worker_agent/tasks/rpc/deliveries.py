@@ -4,7 +4,7 @@
     expiry/TIME/DIGEST   empty; for deletion in order of time
 
 An event is recorded after its task is durable and before the sender gets a reply. Until then the task's own record
-detects a redelivery. The rows belong to system keys, so no history budget evicts them, and a replay does not bring an
+detects a redelivery. The rows belong to system keys, so no history budget evicts them, and a redrive does not bring an
 erased user back. Each new event deletes a few expired ones.
 """
 

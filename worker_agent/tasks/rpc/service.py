@@ -33,7 +33,7 @@ from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.dispatcher.instances import Instance
-from worker_agent.tasks.dispatcher.queues import Entry
+from worker_agent.tasks.dispatcher.queues import QueueEntry
 from worker_agent.tasks.owner import queries, resident_admin, retention, schedules, secrets, threads
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.jobs import connect
@@ -376,9 +376,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         response, refusals = task_pb2.ResolveDeadLettersResponse(), list[Refused]()
 
         def resolve(home: Home, row: TaskRow) -> None:
-            if (row := home.owner.current(home, row)).task.state in model.REPLAYABLE_STATES:
+            if (row := home.owner.current(home, row)).task.state in model.REDRIVABLE_STATES:
                 try:
-                    (retention.delete if request.drop else home.owner.replay)(home, row)
+                    (retention.delete if request.drop else home.owner.redrive)(home, row)
                     response.count += 1
                 except Refused as error:
                     refusals.append(error)
@@ -386,7 +386,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             elif row.task.pauses and not request.drop:
                 resume(home.owner.entries.get(row.task.id))
 
-        def resume(entry: Entry | None) -> None:
+        def resume(entry: QueueEntry | None) -> None:
             if entry and request.pool in ("", entry.pool) and request.queue in ("", entry.queue):
                 self._driver.apply(entry.owner.resume, entry)
                 response.count += 1

@@ -73,14 +73,14 @@ class Client:
         return next(batches(self._unsettled.values(), lambda each: len(each.body)), [])
 
     async def settle(self, settled: Sequence[tuple[Delivery, bytes | None]]) -> None:
-        letters = [letter for _, letter in settled if letter]
+        dead_letters = [dead_letter for _, dead_letter in settled if dead_letter]
         async with self._endpoint.request():
-            await asyncio.gather(*map(self._publish_dead, letters))
+            await asyncio.gather(*map(self._publish_dead, dead_letters))
             channel = await self._channel.get_underlay_channel()
             for delivery, _ in settled:
                 del self._unsettled[delivery.tag]
                 await channel.basic_ack(delivery.tag, wait=False)
-            if letters:
+            if dead_letters:
                 # Acks have no reply. If one were lost, a refused message could be accepted after its successors.
                 await self._channel.set_qos(prefetch_count=WINDOW_MESSAGES)
 
@@ -90,9 +90,9 @@ class Client:
                 async with self._endpoint.request():
                     await self._connection.close()
 
-    async def _publish_dead(self, letter: bytes) -> None:
+    async def _publish_dead(self, dead_letter: bytes) -> None:
         mode = aio_pika.DeliveryMode.PERSISTENT
-        await self._dead.publish(aio_pika.Message(letter, content_type="application/json", delivery_mode=mode), "")
+        await self._dead.publish(aio_pika.Message(dead_letter, content_type="application/json", delivery_mode=mode), "")
 
     async def _on_message(self, message: AbstractIncomingMessage) -> None:
         tag = message.delivery_tag or 0

@@ -68,7 +68,7 @@ class Client:
         return [Delivery(body) for body in bodies]
 
     async def settle(self, settled: Sequence[tuple[Delivery, bytes | None]]) -> None:
-        await self._run(_SETTLE, *(part for delivery, letter in settled for part in (delivery.body, letter or b"")))
+        await self._run(_SETTLE, *(part for delivery, dead in settled for part in (delivery.body, dead or b"")))
 
     async def close(self) -> None:
         if self._redis is not None:

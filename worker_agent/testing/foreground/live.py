@@ -59,7 +59,7 @@ class _Cluster(MemoryCluster):
             submission.is_check = True
 
 
-class _Attempt(MemoryAttempt):
+class _ForegroundAttempt(MemoryAttempt):
     tester: _Foreground
     cluster: _Cluster
 
@@ -81,10 +81,10 @@ class _Attempt(MemoryAttempt):
         elif entry.kind == "retraction":
             self.tester.printer.retract()
 
-    def _on_pause(self) -> None:
-        super()._on_pause()
-        cluster, wait = self.cluster, self.pause.current_wait()
-        for name in wait.signals if wait and self.pause.is_idle else ():
+    def _on_wait_change(self) -> None:
+        super()._on_wait_change()
+        cluster, wait = self.cluster, self.waiter.current_wait()
+        for name in wait.signals if wait and self.waiter.is_idle else ():
             try:
                 value = self.tester.printer.ask(self.invocation.name, name)
             except EOFError:
@@ -102,7 +102,7 @@ class _Attempt(MemoryAttempt):
 class _Foreground(AppTester):
     """Starts nothing in the background. Skipping a day's wait would otherwise pay for 48 heartbeats."""
 
-    _cluster_type, _attempt_type = _Cluster, _Attempt
+    _cluster_type, _attempt_type = _Cluster, _ForegroundAttempt
 
     def __init__(self, app: App, config: ClusterConfig, printer: ReplyPrinter) -> None:
         super().__init__(app, config, replay=False)  # A replay would reach each breakpoint twice.

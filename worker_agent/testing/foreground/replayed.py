@@ -125,15 +125,15 @@ class _ShownReplay(Replay):
 
     may_enter_steps = False
 
-    async def _claim(self, record: Record, decode: Any) -> Any:
+    async def _match(self, record: Record, decode: Any) -> Any:
         try:
-            return await super()._claim(record, decode)
+            return await super()._match(record, decode)
         finally:
             if record.kind in ("step", "failure", "wake"):
                 _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
 
     async def _run(self, call: Record, *arguments: Any, **options: Any) -> Any:
-        has_calls = any(path.startswith(f"{call.path}/") for path in self.journal.unclaimed)
+        has_calls = any(path.startswith(f"{call.path}/") for path in self.journal.unmatched)
         if not has_calls and not call.name.startswith(GRAPH_RUN_PREFIX):
             stop_replay(f"step {call.name!r} has no recorded result for these arguments")
         if not self.may_enter_steps:

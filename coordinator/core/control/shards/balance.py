@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.proposals import Outcome, Proposals
 from coordinator.core.control.shards.stalls import Stalls
@@ -115,7 +115,7 @@ class BalanceControl:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         match event:
             case Applied():
@@ -139,7 +139,7 @@ class BalanceControl:
                 pass
         return self._step(now, wall)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         return self._step(now, wall)
 
@@ -191,11 +191,11 @@ class BalanceControl:
 
     # Decisions
 
-    def _step(self, now: Monotonic, wall: WallMs) -> Step:
+    def _step(self, now: Monotonic, wall: WallMs) -> Reaction:
         if self._exclusions(now) != self._planned_exclusions:
             self._schedule_plan(now)
         if not self._state.cluster_id:
-            return Step()
+            return Reaction()
         settled_at = self._settled_at()
         is_waiting = bool(self._unassigned) and (settled_at is None or now < settled_at)
         actions: list[Action] = []
@@ -208,7 +208,7 @@ class BalanceControl:
                 actions += self._make_plan(now, wall)
             elif self._waiting_due is not None and now >= self._waiting_due:
                 actions += self._start_moves(now, self._waiting)
-        return Step(tuple(actions), self._next_wake(now, settled_at if is_waiting else None))
+        return Reaction(tuple(actions), self._next_wake(now, settled_at if is_waiting else None))
 
     def _settled_at(self) -> Monotonic | None:
         """Return when the initial assignment may start, or None if there are no workers."""

@@ -27,11 +27,11 @@ from coordinator.core.control.interface import (
     Applied,
     Event,
     ProposalEnded,
+    Reaction,
     ReplicasReported,
     SendToNode,
     SessionOpened,
     StatsReported,
-    Step,
     Tokens,
 )
 from coordinator.core.control.proposals import Proposals
@@ -69,7 +69,7 @@ class CopyControl:
         self._discarded: set[tuple[str, str, int]] = set()
         """(worker, path, shard) for each set-aside copy that an operator gave up. Such paths are never reused."""
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle one event."""
         actions: list[Action] = []
         match event:
@@ -91,11 +91,11 @@ class CopyControl:
                     actions += (*self._review(now, event), *self._elect_eligible(now, event))
             case _:
                 pass
-        return Step((*actions, *self._record_forks(now)), None)
+        return Reaction((*actions, *self._record_forks(now)), None)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Do nothing: the workers' periodic reports drive this controller."""
-        return Step((), None)
+        return Reaction((), None)
 
     # Queries and operator requests
 

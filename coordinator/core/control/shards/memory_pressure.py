@@ -20,7 +20,7 @@ from collections.abc import Callable
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, Node, Shard, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.reports import Reports
 from coordinator.core.control.shards.stalls import Stalls
@@ -74,7 +74,7 @@ class MemoryPressureControl:
         reported = ((name, self._metrics_of(name)) for name in serving)
         return frozenset(name for name, metrics in reported if metrics is not None and metrics.unwritable_shards)
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         match event:
             case Applied():
@@ -83,9 +83,9 @@ class MemoryPressureControl:
                 self._proposals.end(now, event)
             case _:
                 pass
-        return Step((), self._check_at)
+        return Reaction((), self._check_at)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         actions: list[Action] = []
         if now >= self._check_at:
@@ -100,7 +100,7 @@ class MemoryPressureControl:
                 for name, since in sorted(self._full_since.items()):
                     if now >= since + SUSTAINED_S and now >= self._cooldown_until.get(name, now):
                         actions += self._shed_shard(now, name, used)
-        return Step(tuple(actions), self._check_at)
+        return Reaction(tuple(actions), self._check_at)
 
     def fail_over(self, now: Monotonic, node_id: str) -> list[Action]:
         """Drop a worker with an unwritable disk from each shard where it is the primary or an in-sync move target."""

@@ -36,7 +36,7 @@ from typing import assert_never
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase, NodeState, Shard, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, ReplicasReported, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.reports import HANDED_OFF, LOST, SERVING, ReplicaStatus, Reports
 from coordinator.core.control.shards.stalls import Stalls
@@ -85,7 +85,7 @@ class MoveControl:
         for move in state.moves.values():
             self._timers.set(str(move.id), now)
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         affected: set[int] = set()
         match event:
@@ -100,16 +100,16 @@ class MoveControl:
                 pass
         return self._step(now, affected)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         return self._step(now, set())
 
-    def _step(self, now: Monotonic, affected: set[int]) -> Step:
+    def _step(self, now: Monotonic, affected: set[int]) -> Reaction:
         affected |= {int(subject) for subject in self._timers.take_due(now)}
         actions: list[Action] = []
         for move_id in sorted(affected):
             actions += self._reconcile(now, move_id)
-        return Step(tuple(actions), self._timers.next_wake())
+        return Reaction(tuple(actions), self._timers.next_wake())
 
     def _on_applied(self, now: Monotonic, event: Applied) -> set[int]:
         """Update the state and return the ids of the affected moves."""

@@ -31,7 +31,7 @@ from collections.abc import Callable, Collection, Iterator
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Shard, WallMs
 from coordinator.core.control.connectivity import Cut, best_group
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, ReplicasReported, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.reports import LOST, Reports
 from coordinator.core.control.timers import earliest
@@ -101,7 +101,7 @@ class ReplicaControl:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         match event:
             case Applied():
@@ -115,7 +115,7 @@ class ReplicaControl:
                 affected = set()
         return self._step(now, affected)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         if self._recheck_at is not None and self._recheck_at <= now:
             self._recheck_at = None
@@ -186,7 +186,7 @@ class ReplicaControl:
 
     # Decisions
 
-    def _step(self, now: Monotonic, affected: set[int]) -> Step:
+    def _step(self, now: Monotonic, affected: set[int]) -> Reaction:
         actions: list[Action] = list(self._initialize(now))
         responsive = self._responsive(now) if affected else frozenset()
         for shard_id in sorted(affected):
@@ -194,7 +194,7 @@ class ReplicaControl:
         wakes = [self._batch_due if self._batch_due is not None and self._batch_due > now else None, self._recheck_at]
         if self._failing or self._ready:
             wakes.append(self._proposals.next_free(now))
-        return Step(tuple(actions), earliest(*wakes))
+        return Reaction(tuple(actions), earliest(*wakes))
 
     def _initialize(self, now: Monotonic) -> Iterator[Action]:
         """Propose InitializeShards for the ready shards once the batch is due."""

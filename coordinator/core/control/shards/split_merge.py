@@ -22,7 +22,7 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
 from coordinator.common.model.shard import SPLIT_BYTES
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, StatsReported, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, StatsReported, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.control.timers import earliest
@@ -99,7 +99,7 @@ class SplitMergeControl:
         )
         return (f"shard {stats.shard_id} has {stats.bytes >> 20:,} MiB{cause}{more}: {advice}",)
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         is_relevant = False
         match event:
@@ -120,9 +120,9 @@ class SplitMergeControl:
                 is_relevant = self._proposals.end(now, event) is not None
             case _:
                 pass
-        return self._step(now) if is_relevant else Step((), self._wake_at)
+        return self._step(now) if is_relevant else Reaction((), self._wake_at)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         return self._step(now)
 
@@ -188,15 +188,15 @@ class SplitMergeControl:
 
     # Decisions
 
-    def _step(self, now: Monotonic) -> Step:
+    def _step(self, now: Monotonic) -> Reaction:
         if now < self._next_check_at:
             self._wake_at = self._next_check_at
-            return Step((), self._wake_at)
+            return Reaction((), self._wake_at)
         if (candidates := len(self._large) + len(self._small_since)) > CANDIDATES_PER_EVENT_MAX:
             self._next_check_at = Monotonic(now + candidates * CHECK_S_PER_CANDIDATE)
         self._wake_at = None
         if not self._large and not self._small_since:
-            return Step()
+            return Reaction()
         actions: list[Action] = []
         if not self._state.settings.rebalance_paused and not self._is_damped(now):
             actions += self._split(now)
@@ -205,7 +205,7 @@ class SplitMergeControl:
         later = [at for at in merge_times if at > now]
         waits = bool(self._large) or len(later) < len(merge_times)
         self._wake_at = earliest(*later, Monotonic(now + CHECK_S) if waits else None)
-        return Step(tuple(actions), self._wake_at)
+        return Reaction(tuple(actions), self._wake_at)
 
     def _free_slots(self) -> int:
         """Return how many more splits and merges may start."""

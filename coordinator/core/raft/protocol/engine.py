@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.clock import monotonic_s
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Journal, RaftEntry
 from coordinator.core.raft.transport.frames import Message
 
 # Importing PySyncObj replaces these functions, process-wide, with Windows shims that raise on other systems. Restore
@@ -364,9 +364,9 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         """Use up this master's vote in the current term."""
         self._SyncObj__setCurrentTerm(self.raftCurrentTerm, self.selfNode.id)
 
-    def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[Entry]:
+    def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[RaftEntry]:
         """Return entries starting at `index`: at least one if any exists. The last may exceed `bytes_max`."""
-        entries: list[Entry] = self._SyncObj__getEntries(index, count_max, bytes_max)
+        entries: list[RaftEntry] = self._SyncObj__getEntries(index, count_max, bytes_max)
         return entries
 
     # Proposal callbacks, which wait first for the leader's response and then for the commit

@@ -59,7 +59,7 @@ from coordinator.core.raft.storage.segment import (
 )
 from coordinator.core.raft.storage.vote import VOTE_NAME, VoteFile
 
-Entry = tuple[bytes, int, int]
+RaftEntry = tuple[bytes, int, int]
 """(command, index, term), as PySyncObj keeps it."""
 
 SEGMENT_BYTES_MAX = 8 << 20
@@ -80,7 +80,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def __init__(self, directory: Path, owner: str, segment_bytes_max: int = SEGMENT_BYTES_MAX) -> None:
         self._directory = directory
         self._segment_bytes_max = segment_bytes_max
-        self._entries: list[Entry] = []
+        self._entries: list[RaftEntry] = []
         self._segments: list[Segment] = []
         self._descriptor = -1
         self._durable_index = 0
@@ -165,14 +165,14 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._entries.clear()
         self.size_bytes = 0
 
-    def holds(self, before: Entry, last: Entry) -> bool:
+    def holds(self, before: RaftEntry, last: RaftEntry) -> bool:
         """Return whether the log contains a snapshot's last two entries, and so continues from that snapshot."""
         position = last[1] - self._entries[0][1] if self._entries else -1
         return 0 < position < len(self._entries) and all(
             self._entries[at][1:] == entry[1:] for at, entry in ((position - 1, before), (position, last))
         )
 
-    def align(self, before: Entry, last: Entry) -> bool:
+    def align(self, before: RaftEntry, last: RaftEntry) -> bool:
         """Make the log start with a durable snapshot's last two entries, as PySyncObj requires.
 
         If the log contains `last`, keeps the later entries and returns True. Otherwise replaces the log and returns

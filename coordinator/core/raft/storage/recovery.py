@@ -31,8 +31,8 @@ class RecoveredState:
 
 
 def recover_state(directory: Path) -> RecoveredState:
-    """Replay a master's data directory. Pass a copy, because opening it modifies files. Raises CorruptData or
-    OSError."""
+    """Recover the state in a master's data directory. Pass a copy, because opening it modifies files. Raises
+    CorruptData or OSError."""
     owner = owner_of(directory)
     journal = Journal(directory, owner)
     try:

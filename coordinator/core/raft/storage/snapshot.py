@@ -40,7 +40,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.raft.stats import SnapshotStats
 from coordinator.core.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
-from coordinator.core.raft.storage.journal import Entry
+from coordinator.core.raft.storage.journal import RaftEntry
 
 CHUNK_BYTES = 256 << 10
 """Bytes of a snapshot per frame."""
@@ -58,8 +58,8 @@ log = logging.getLogger(__name__)
 class Snapshot:
     """A state and the last two log entries that it includes."""
 
-    before: Entry
-    last: Entry
+    before: RaftEntry
+    last: RaftEntry
     state: State
 
     @property
@@ -88,9 +88,9 @@ def decode_file(data: bytes, name: str, decode: Callable[[bytes], State] = decod
     return Snapshot(before, last, state)
 
 
-def _read_entries(data: bytes, name: str) -> tuple[tuple[Entry, Entry], int]:
+def _read_entries(data: bytes, name: str) -> tuple[tuple[RaftEntry, RaftEntry], int]:
     """Return the two log entries of a verified file, and the offset of the encoded state."""
-    entries: list[Entry] = []
+    entries: list[RaftEntry] = []
     offset = _HEADER.size
     for _ in range(2):
         if offset + _ENTRY_HEADER.size > len(data):
@@ -172,7 +172,7 @@ class SnapshotStore:
 
     # Loading
 
-    def load(self, is_in_log: Callable[[Entry, Entry], bool] = lambda before, last: True) -> Snapshot | None:
+    def load(self, is_in_log: Callable[[RaftEntry, RaftEntry], bool] = lambda before, last: True) -> Snapshot | None:
         """Load the newest usable snapshot, or return None if there are no snapshots.
 
         `is_in_log` reports whether the log contains a snapshot's two entries. Raises CorruptData if starting would lose
@@ -185,7 +185,7 @@ class SnapshotStore:
             self._previous_index = self._find_previous(is_in_log)
         return snapshot
 
-    def _load_newest(self, is_in_log: Callable[[Entry, Entry], bool]) -> Snapshot | None:
+    def _load_newest(self, is_in_log: Callable[[RaftEntry, RaftEntry], bool]) -> Snapshot | None:
         data = b""
         try:
             data = self._path.read_bytes()
@@ -217,7 +217,7 @@ class SnapshotStore:
         self.stats = SnapshotStats(snapshot.index, size_bytes, snapshot.state.time_ms / 1_000)
         return snapshot
 
-    def _find_previous(self, is_in_log: Callable[[Entry, Entry], bool]) -> int:
+    def _find_previous(self, is_in_log: Callable[[RaftEntry, RaftEntry], bool]) -> int:
         """Return the previous snapshot's index, or 0 if there is none. An unusable one is deleted."""
         try:
             data = self._previous_path.read_bytes()

@@ -286,7 +286,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             await asyncio.sleep(backoff.next_s())
 
     async def _next_to_dial(self, id: str) -> PeerAddress | None:
-        """Wait until it is this master's turn to dial a peer. Return its address, or None if it was removed."""
+        """Wait until this master may dial a peer. Return its address, or None if it was removed."""
         while True:
             if self.self_id < id:
                 await asyncio.sleep(LATE_DIAL_S)

@@ -61,41 +61,41 @@ def add_token(draft: Draft, command: CreateJoinToken) -> str:
     return token.id
 
 
-def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None:
+def check_enrolment(state: State | Draft, requested: Enrolment, now_ms: int) -> None:
     """Raise Refused unless the token admits this id and key. Repeating an enrolment works even with a used-up token."""
     tokens, enrolments = JOIN_TOKENS.of(state), ENROLMENTS.of(state)
-    token, current = tokens.get(claim.token_id), enrolments.get(claim.node_id)
+    token, current = tokens.get(requested.token_id), enrolments.get(requested.node_id)
     if token is None or token.expires_unix_ms <= now_ms:
         raise Refused(RefusalReason.PRECONDITION, INVALID_TOKEN)
-    if claim == current:
+    if requested == current:
         return
     if not token.uses_left:
         raise Refused(RefusalReason.PRECONDITION, f"join token {token.id} has been used up; {CREATE_ADVICE}")
-    if token.node_id not in ("", claim.node_id):
+    if token.node_id not in ("", requested.node_id):
         raise Refused(RefusalReason.PRECONDITION, f"the join token is for worker {token.node_id}; use that id")
     if current is not None and current.is_revoked:
-        if current.key_hash == claim.key_hash:
-            advice = f"delete worker-{claim.node_id}.key and join again"
-            raise Refused(RefusalReason.PRECONDITION, f"the key of worker {claim.node_id} was revoked; {advice}")
+        if current.key_hash == requested.key_hash:
+            advice = f"delete worker-{requested.node_id}.key and join again"
+            raise Refused(RefusalReason.PRECONDITION, f"the key of worker {requested.node_id} was revoked; {advice}")
         if not token.node_id:
-            raise reserved_id(claim.node_id)
+            raise reserved_id(requested.node_id)
         return
-    if current is not None and current.key_hash == claim.key_hash:
-        if current.terms != claim.terms and not token.node_id:  # Changing a worker's terms must be deliberate.
-            raise reserved_id(claim.node_id)
-        held = (claim.node_id in shard.replicas for shard in shards_naming(state, claim.node_id))
-        if claim.HasField("terms") and not claim.terms.holds_shards and any(held):
-            raise Refused(RefusalReason.PRECONDITION, f"worker {claim.node_id} holds shards; use --role worker")
+    if current is not None and current.key_hash == requested.key_hash:
+        if current.terms != requested.terms and not token.node_id:  # Changing a worker's terms must be deliberate.
+            raise reserved_id(requested.node_id)
+        held = (requested.node_id in shard.replicas for shard in shards_naming(state, requested.node_id))
+        if requested.HasField("terms") and not requested.terms.holds_shards and any(held):
+            raise Refused(RefusalReason.PRECONDITION, f"worker {requested.node_id} holds shards; use --role worker")
         return
-    name = claim.node_id.casefold()
+    name = requested.node_id.casefold()
     if name in map(str.casefold, state.nodes):
         raise Refused(
             RefusalReason.ALREADY_EXISTS,
-            f"worker {claim.node_id} exists; use another id, or remove it with `clusterctl nodes remove`",
+            f"worker {requested.node_id} exists; use another id, or remove it with `clusterctl nodes remove`",
         )
     reserved = [*enrolments, *(other.node_id for other in tokens.values() if other.expires_unix_ms > now_ms)]
     if not token.node_id and name in map(str.casefold, reserved):
-        raise reserved_id(claim.node_id)
+        raise reserved_id(requested.node_id)
 
 
 def terms_of(enrolment: Enrolment) -> WorkerTerms | None:
@@ -142,14 +142,14 @@ def _revoke_token(draft: Draft, command: RevokeJoinToken) -> None:
     draft.record("token", command.id, "join token revoked")
 
 
-def _enrol(draft: Draft, claim: Enrolment) -> None:
-    check_enrolment(draft, claim, draft.time_ms)
-    if claim != ENROLMENTS.of(draft).get(claim.node_id):
-        token = copy(JOIN_TOKENS.of(draft)[claim.token_id])
+def _enrol(draft: Draft, requested: Enrolment) -> None:
+    check_enrolment(draft, requested, draft.time_ms)
+    if requested != ENROLMENTS.of(draft).get(requested.node_id):
+        token = copy(JOIN_TOKENS.of(draft)[requested.token_id])
         token.uses_left -= 1
         JOIN_TOKENS.put(draft, token)
-        ENROLMENTS.put(draft, copy(claim))
-        draft.record("node", claim.node_id, f"enrolled with join token {token.id}")
+        ENROLMENTS.put(draft, copy(requested))
+        draft.record("node", requested.node_id, f"enrolled with join token {token.id}")
 
 
 def _delete_tokens(draft: Draft, matches: Callable[[JoinTokenRecord], bool]) -> None:

@@ -174,20 +174,20 @@ async def _join(master: Master, body: bytes, peer: str) -> bytes:
         raise reserved_id(request.node_id)
     key = requested_key(request.signing_request)
     terms = complete_terms(token.terms, worker_settings(master.config, request.node_id))
-    claim = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id, terms=terms)
+    requested = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id, terms=terms)
     state = await master.read(CONSISTENCY_LINEARIZABLE, None)
-    check_enrolment(state, claim, master.clock.wall_ms())
+    check_enrolment(state, requested, master.clock.wall_ms())
     try:
         # Sign first, so that a master without the CA key does not use up the token.
-        ca, certificate = await in_thread(sign_worker, master.config, claim.node_id, key, terms)
+        ca, certificate = await in_thread(sign_worker, master.config, requested.node_id, key, terms)
     except ConfigError as error:
-        _log.warning("cannot enrol worker %s: %s", claim.node_id, error)
+        _log.warning("cannot enrol worker %s: %s", requested.node_id, error)
         raise ConfigError(
             ["the master cannot sign certificates; put authority.key in its security.directory"]
         ) from None
-    if claim != ENROLMENTS.of(state).get(claim.node_id):
-        await master.submit(Command(enrol_node=claim), "", None)
-        audit.record(f"join-token/{token.id}", "Join", "ok", f"node_id={claim.node_id}", peer)
+    if requested != ENROLMENTS.of(state).get(requested.node_id):
+        await master.submit(Command(enrol_node=requested), "", None)
+        audit.record(f"join-token/{token.id}", "Join", "ok", f"node_id={requested.node_id}", peer)
     addresses = [each.grpc_address for each in master.config.masters]
     return api.JoinResponse(ca_certificate=ca, certificate=certificate, grpc_addresses=addresses).SerializeToString()
 

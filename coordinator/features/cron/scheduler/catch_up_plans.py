@@ -4,8 +4,8 @@ After a full outage or a wall clock step, every job needs a plan at once. One pl
 times (5,500 with the largest `catch_up_limit`) at 15 to 20 us each. Blocking the event loop for 0.3 s would trigger an
 election.
 
-- Each turn of TURN_S has a budget of TIMES_PER_TURN. The last plan may overrun it, and the excess is charged to the
-  next turn. Measured: 25 to 40 ms at a time, and a third of the event loop on average.
+- Each slice of SLICE_S has a budget of TIMES_PER_SLICE. The last plan may overrun it, and the excess is charged to the
+  next slice. Measured: 25 to 40 ms at a time, and a third of the event loop on average.
 - Jobs over the budget wait in FIFO order. Jobs that need no plan are not delayed.
 """
 
@@ -19,8 +19,8 @@ from coordinator.features.cron.model import CronJob
 from coordinator.features.cron.schedule.parser import Schedule
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan, TimeCounter, make_plan
 
-TIMES_PER_TURN = 1_000
-TURN_S = 0.05
+TIMES_PER_SLICE = 1_000
+SLICE_S = 0.05
 
 
 class CatchUpPlanner:
@@ -29,17 +29,17 @@ class CatchUpPlanner:
     def __init__(self) -> None:
         self._waiting: dict[str, None] = {}
         self._counts = TimeCounter()
-        self._times_left = TIMES_PER_TURN
-        self._turn_at: Monotonic | None = None
+        self._times_left = TIMES_PER_SLICE
+        self._slice_at: Monotonic | None = None
 
     @property
-    def next_turn(self) -> Monotonic | None:
+    def next_slice(self) -> Monotonic | None:
         """When planning resumes, or None if no job is queued."""
-        return self._turn_at if self._waiting else None
+        return self._slice_at if self._waiting else None
 
     def plan(self, at: Moment, job: CronJob, schedule: Schedule, reason: str) -> CatchUpPlan | None:
         """Return the job's plan, or queue the job and return None if the budget is spent."""
-        self._begin_turn(at.now)
+        self._begin_slice(at.now)
         if self._times_left <= 0:
             self._waiting[job.id] = None
             return None
@@ -49,9 +49,9 @@ class CatchUpPlanner:
         self._times_left -= self._counts.scanned - before
         return plan
 
-    def turns(self, now: Monotonic) -> Iterator[str]:
+    def next_jobs(self, now: Monotonic) -> Iterator[str]:
         """Dequeue job ids while budget remains. Call this at the end of a controller step."""
-        self._begin_turn(now)
+        self._begin_slice(now)
         while self._waiting and self._times_left > 0:
             job_id = next(iter(self._waiting))
             del self._waiting[job_id]
@@ -59,7 +59,7 @@ class CatchUpPlanner:
         if not self._waiting:
             self._counts.forget()
 
-    def _begin_turn(self, now: Monotonic) -> None:
-        if self._turn_at is None or now >= self._turn_at:
-            self._times_left = min(TIMES_PER_TURN, self._times_left + TIMES_PER_TURN)
-            self._turn_at = Monotonic(now + TURN_S)
+    def _begin_slice(self, now: Monotonic) -> None:
+        if self._slice_at is None or now >= self._slice_at:
+            self._times_left = min(TIMES_PER_SLICE, self._times_left + TIMES_PER_SLICE)
+            self._slice_at = Monotonic(now + SLICE_S)

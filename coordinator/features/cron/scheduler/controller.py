@@ -6,7 +6,7 @@ every time eventually gets a launch or a record of why it had none.
 
 - At most one decision per job is in flight. Decisions made together share a log entry (server/leader.py).
 - A burst is processed in bounded steps, so that Raft and heartbeats keep running: due jobs wait in a priority queue
-  (RECONCILES_PER_TURN, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
+  (RECONCILES_PER_SLICE, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
 - The due time is the scheduled time plus the job's jitter. Launch keys and the watermark use the scheduled time.
   Unblocked launches are committed slightly early (commit_ahead.py). Higher priority classes are decided first.
 - A time is launched while `wall - due <= start_deadline_s`, so a failover loses no launches. Older times follow the
@@ -39,9 +39,9 @@ from coordinator.core.control.interface import (
     LaunchReported,
     ProposalEnded,
     Propose,
+    Reaction,
     SessionClosed,
     SessionOpened,
-    Step,
     Tokens,
 )
 from coordinator.core.control.proposals import InFlight
@@ -65,7 +65,7 @@ from coordinator.features.cron.scheduler.catch_up_plans import CatchUpPlanner
 from coordinator.features.cron.scheduler.clock_monitor import ClockMonitor
 from coordinator.features.cron.scheduler.commit_ahead import decide_at_ms
 from coordinator.features.cron.scheduler.overlap import OverlapAction, evaluate_overlap
-from coordinator.features.cron.scheduler.skip_recorder import TURN_S, SkipRecorder
+from coordinator.features.cron.scheduler.skip_recorder import SLICE_S, SkipRecorder
 from coordinator.features.cron.scheduler.throttle import ON_TIME_MS, StartThrottle, split_late
 from coordinator.features.cron.scheduler.tracked_job import TrackedJob
 from coordinator.features.cron.settings import CronSettings
@@ -74,8 +74,8 @@ REPORT_BATCH_S = 0.1
 """How long a report waits to share a log entry. A run that starts and ends within this time needs only one command.
 Batching never delays a due launch, or a result that another launch is waiting for.
 """
-RECONCILES_PER_TURN = 400
-"""Queued jobs reconciled per TURN_S; about 60 ms if their schedules must be compiled first."""
+RECONCILES_PER_SLICE = 400
+"""Queued jobs reconciled per SLICE_S; about 60 ms if their schedules must be compiled first."""
 DECISIONS_IN_FLIGHT_MAX = 200
 """Queued jobs wait while this many decisions are uncommitted. This bounds what a master applies without yielding."""
 WALL_CHECK_S = 1.0
@@ -104,7 +104,7 @@ class CronControl:
         self._planner = CatchUpPlanner()
         self._queue: list[tuple[int, Monotonic, str]] = []
         """Heap of jobs to reconcile: priority class, time queued, job id."""
-        self._turn_ends_at = now
+        self._slice_ends_at = now
         self._reconciles_left = 0
         self._has_started = False
 
@@ -117,7 +117,7 @@ class CronControl:
         """Return the warnings that `clusterctl status` shows for cron."""
         return self._launches.backlog_warnings(self._clocks.last.now)
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event, then run any work that is due."""
         actions: list[Action] = []
         at = self._clocks.observe(now, wall)
@@ -143,11 +143,11 @@ class CronControl:
                 pass
         return self._step(at, actions)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Run any work that is due."""
         return self._step(self._clocks.observe(now, wall), [])
 
-    def _step(self, at: Moment, actions: list[Action]) -> Step:
+    def _step(self, at: Moment, actions: list[Action]) -> Reaction:
         """Process timers and queues, and return the actions with the next wake time."""
         if not self._has_started:
             self._has_started = True
@@ -158,15 +158,15 @@ class CronControl:
         self._enqueue(at, self._take_due(at.wall))
         actions += self._reconcile_queued(at)
         actions += self._reconcile_jobs(at, self._backing_off)
-        for job_id in self._skips.turns():
+        for job_id in self._skips.next_jobs():
             actions += self._reconcile(at, job_id)
-        for job_id in self._planner.turns(at.now):
+        for job_id in self._planner.next_jobs(at.now):
             actions += self._reconcile(at, job_id)
         is_proposing = any(isinstance(action, Propose) for action in actions)
         actions += self._reconcile_launches(
             at, self._reported.take() if is_proposing else self._reported.take_due(at.now)
         )
-        return Step(tuple(actions), self._next_wake(at))
+        return Reaction(tuple(actions), self._next_wake(at))
 
     def _take_due(self, wall: WallMs) -> list[str]:
         """Pop the ids of the jobs whose wake time has come."""
@@ -186,8 +186,8 @@ class CronControl:
     def _reconcile_queued(self, at: Moment) -> list[Action]:
         """Reconcile queued jobs, highest priority first, until a limit is reached."""
         # The budget is per interval, not per call: the driver delivers many events without yielding.
-        if at.now >= self._turn_ends_at:
-            self._turn_ends_at, self._reconciles_left = Monotonic(at.now + TURN_S), RECONCILES_PER_TURN
+        if at.now >= self._slice_ends_at:
+            self._slice_ends_at, self._reconciles_left = Monotonic(at.now + SLICE_S), RECONCILES_PER_SLICE
         actions: list[Action] = []
         while self._reconciles_left and self._can_dequeue():
             self._reconciles_left -= 1
@@ -223,9 +223,9 @@ class CronControl:
     def _next_wake(self, at: Moment) -> Monotonic:
         times = [at.now + WALL_CHECK_S]
         times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
-        moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_turn)
+        moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_slice)
         times += [moment for moment in moments if moment is not None]
-        times += [at.now + TURN_S] if self._skips.is_waiting or self._can_dequeue() else []
+        times += [at.now + SLICE_S] if self._skips.is_waiting or self._can_dequeue() else []
         times += [self._jobs[job_id].backoff_until or at.now for job_id in self._backing_off]
         return Monotonic(max(at.now, min(times)))
 

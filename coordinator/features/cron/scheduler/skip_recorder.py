@@ -26,7 +26,7 @@ from coordinator.features.cron.scheduler.catch_up import TimeCounter, summarize_
 SKIP_RECORDS_MAX = 20
 TIMES_PER_STEP = 1_000
 """About 20 ms at 20 us per time. The last job of a step can add as much again."""
-TURN_S = 0.005
+SLICE_S = 0.005
 """Time yielded to the event loop between steps."""
 JOBS_AT_ONCE = 50
 """Limits a log entry to 1,000 records, matching the command limit of a batch."""
@@ -105,7 +105,7 @@ class SkipRecorder:
         self._prepared.pop(job_id, None)
         self._recording.discard(job_id)
 
-    def turns(self) -> Iterator[str]:
+    def next_jobs(self) -> Iterator[str]:
         """Dequeue job ids while budget remains, then reset it. Call this at the end of a controller step."""
         while self._waiting and self._has_room():
             job_id = next(iter(self._waiting))

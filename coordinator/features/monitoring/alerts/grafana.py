@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordinator.features.monitoring.alerts.prometheus import select_job
-from coordinator.features.monitoring.registry import Scope, find_metric, prometheus_name
+from coordinator.features.monitoring.registry import MetricScope, find_metric, prometheus_name
 
 _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _UNITS = {"%": "percent", "ms": "ms", "/s": "ops", "/min": "opm", "bytes/s": "Bps", "days": "d", "": "short"}
@@ -67,7 +67,7 @@ def dashboard() -> dict[str, Any]:
     }
 
 
-def _metrics(title: str, scope: Scope, *names: str) -> dict[str, Any]:
+def _metrics(title: str, scope: MetricScope, *names: str) -> dict[str, Any]:
     """Build a panel of registry metrics that have the same unit."""
     # Aggregating drops the leader's address, so that a line continues across a failover.
     subject, grouping = ("cluster", "") if scope == "cluster" else ("{{" + scope + "}}", f" by ({scope}) ")

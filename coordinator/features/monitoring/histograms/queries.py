@@ -8,7 +8,7 @@ from coordinator.features.monitoring.histograms import store
 from coordinator.features.monitoring.histograms.buckets import PERCENTS, percentiles_ms
 from coordinator.features.monitoring.histograms.slices import SLA, SLICE_MS
 from coordinator.features.monitoring.history import History, Points
-from coordinator.features.monitoring.registry import LATENCIES, PERCENTILES, Scope
+from coordinator.features.monitoring.registry import LATENCIES, PERCENTILES, MetricScope
 from coordinator.features.tasks.model import CLASSES, parse_priority
 
 GROUPS = ("pool", "class")
@@ -42,7 +42,7 @@ def latency(
 
 
 def percentile_series(
-    history: History, metric: str, scope: Scope, name: str, start_ms: int, end_ms: int, step_ms: int, now_ms: int
+    history: History, metric: str, scope: MetricScope, name: str, start_ms: int, end_ms: int, step_ms: int, now_ms: int
 ) -> dict[str, Points]:
     """Like `History.query`, for a metric such as `wait_time_p95`."""
     source, percent = PERCENTILES[metric]

@@ -14,7 +14,7 @@ from coordinator.api.v1.bottleneck_pb2 import Bottleneck, BottleneckIndicator
 from coordinator.api.v1.bottleneck_types_pb2 import SetBottleneck
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.expression import Expression, parse
-from coordinator.features.monitoring.registry import Scope, Subject
+from coordinator.features.monitoring.registry import MetricScope, Subject
 from coordinator.features.scaling.bottlenecks.machine import BOTTLENECKS
 from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings, Signature
 
@@ -26,7 +26,7 @@ NO_DATA_S = 60.0
 class Metrics(Protocol):
     """The part of `Monitor` that reads current values."""
 
-    def subjects(self, scope: Scope) -> list[Subject]: ...
+    def subjects(self, scope: MetricScope) -> list[Subject]: ...
     def values(self, subject: Subject) -> Mapping[str, float]: ...
     def evaluate(self, expression: Expression, subject: Subject) -> bool | None: ...
     def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]: ...

@@ -8,14 +8,14 @@ from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Range
 from coordinator.features.monitoring.expression import check_expression
 from coordinator.features.monitoring.provider import PROVIDER_FAILING, PROVIDER_HANGING, PROVIDER_UNAVAILABLE
-from coordinator.features.monitoring.registry import Scope
+from coordinator.features.monitoring.registry import MetricScope
 
 
 class Signature(NamedTuple):
     """A kind of bottleneck. Its name is also the option that lists its indicators."""
 
     name: str
-    scope: Scope
+    scope: MetricScope
     severity: str
     advice: str
     indicators_min: int = 2

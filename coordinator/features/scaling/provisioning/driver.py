@@ -26,8 +26,8 @@ from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.scaling.provisioning.planner import Observation, PoolPlanner
 from coordinator.features.scaling.provisioning.provisioners.interface import (
     CALL_TIMEOUT_S,
+    PoolScope,
     Provisioner,
-    Scope,
     make_provisioner,
 )
 
@@ -47,7 +47,7 @@ async def replace_instance(master: Master, instance_id: str, reason: str) -> Non
 class Reconciler:
     """Keeps every managed pool at its desired size, for one leader term."""
 
-    def __init__(self, master: Master, provisioner: Callable[[Scope], Provisioner] = make_provisioner) -> None:
+    def __init__(self, master: Master, provisioner: Callable[[PoolScope], Provisioner] = make_provisioner) -> None:
         self._master = master
         self._make_provisioner = provisioner
         self._desired: dict[str, int] = {}
@@ -86,7 +86,7 @@ class Reconciler:
         counts = {pool.name: pool.desired for pool in MANAGED_POOLS.sorted_rows(state)} | self._desired
         for name, desired in counts.items():
             if name not in self._pools:
-                scope = Scope(self._master.config, state.cluster_id, name)
+                scope = PoolScope(self._master.config, state.cluster_id, name)
                 self._pools[name] = _PoolDriver(self._master, scope, self._make_provisioner(scope))
             try:
                 await self._pools[name].reconcile(state, desired)
@@ -100,7 +100,7 @@ class Reconciler:
 class _PoolDriver:
     """The provisioner calls of one pool, and their latest results."""
 
-    def __init__(self, master: Master, scope: Scope, provisioner: Provisioner) -> None:
+    def __init__(self, master: Master, scope: PoolScope, provisioner: Provisioner) -> None:
         self._master = master
         self._scope = scope
         self._provisioner = provisioner

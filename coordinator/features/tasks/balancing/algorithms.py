@@ -80,7 +80,7 @@ def round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) 
 
 
 def weighted_round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
-    """Interleave turns in proportion to capacity (smooth weighted round robin). Updates the credits."""
+    """Interleave instances in proportion to capacity (smooth weighted round robin). Updates the credits."""
     total = sum(each.capacity for each in candidates)
     for each in candidates:
         each.credit += each.capacity / total

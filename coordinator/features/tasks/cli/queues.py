@@ -1,4 +1,4 @@
-"""clusterctl queues: inspect queues, and replay or drop dead letters."""
+"""clusterctl queues: inspect queues, and run dead letters again or drop them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _all_option = click.option("--all", is_flag=True, help="Select every dead letter
 
 @click.group(cls=Group)
 def queues() -> None:
-    """Inspect task queues, and replay or drop dead letters."""
+    """Inspect task queues, and run dead letters again or drop them."""
 
 
 @queues.command("list")
@@ -58,7 +58,7 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
     session.show(response, lambda: dead_letters_table(response))
 
 
-@queues.command()
+@queues.command("replay")
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @_all_option
 @click.option("--expired", is_flag=True, help="With --all, select the expired tasks instead of the dead letters.")
@@ -66,10 +66,10 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
 @pool_option
 @queue_option
 @pass_session
-def replay(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, queue: str | None, **kinds: bool) -> int:
+def redrive(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, queue: str | None, **kinds: bool) -> int:
     """Queue dead letters, expired or paused tasks again.
 
-    A replayed task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
+    The task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
     A run of a schedule is refused while that schedule has an unfinished run. A paused task is only tried again now.
 
     \b
@@ -79,8 +79,8 @@ def replay(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, queu
       clusterctl queues replay --all --paused
     """
     _check_selection(ids, all)
-    count = session.client(QueuesClient).replay(ids, all=all, pool=pool, queue=queue or "", **kinds)
-    return _report(session, "replayed", ids, count)
+    count = session.client(QueuesClient).redrive(ids, all=all, pool=pool, queue=queue or "", **kinds)
+    return _report(session, "redrove", ids, count)
 
 
 @queues.command()

@@ -84,11 +84,11 @@ def chat(
             try:
                 if reader:
                     handle, attachments = reader.post(name, line, attachments, arguments), []
-                    _Turn(tasks, handle, printer, reader).run()
+                    _TurnFollower(tasks, handle, printer, reader).run()
                     continue
                 # The parameters may change with a reload.
                 given = {key: messages if key == "messages" else line for key in _parameters(tasks, name, arguments)}
-                reply = _Turn(tasks, tasks.submit(name, arguments | given, user=user), printer).run()
+                reply = _TurnFollower(tasks, tasks.submit(name, arguments | given, user=user), printer).run()
                 history = [*messages, {"role": "assistant", "content": reply}] if reply else messages
             except CoordinatorError as error:
                 printer.note(f"error: {error}")
@@ -123,7 +123,7 @@ def _resume(tasks: TasksClient, reader: ThreadReader) -> None:
         echo("answer with `clusterctl threads answer`", err=True)
     if asked:
         try:
-            _Turn(tasks, tasks.handle(asked.turn), ReplyPrinter(), reader).run()
+            _TurnFollower(tasks, tasks.handle(asked.turn), ReplyPrinter(), reader).run()
         except TaskError as error:
             echo(f"error: {error}", err=True)
 
@@ -156,7 +156,7 @@ class _Question(NamedTuple):
     """Tells successive waits for one signal apart."""
 
 
-class _Turn:
+class _TurnFollower:
     """Follows one submitted message."""
 
     def __init__(

@@ -293,7 +293,7 @@ def test_no_field_or_class_is_silently_replaced(project: Project) -> None:
         task.result(WAIT_S)
     project.save(SOURCE + QUOTES.replace("quote: Quote", "quote: Quote | Withdrawn"), "can look the same in JSON")
     project.save(SOURCE + QUOTES.replace("cents", "amount"))
-    project.client.queues.replay([task.id])
+    project.client.queues.redrive([task.id])
     with pytest.raises(TaskFailed, match=r"quote\.cents.*AliasChoices"):
         project.client.tasks.handle(task.id).result(WAIT_S)
 

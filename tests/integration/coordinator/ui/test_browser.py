@@ -183,7 +183,7 @@ async def test_long_output_scrolls_to_its_end(page: Page, client: ClusterClient)
     handle.cancel()
 
 
-async def test_dead_letter_timeline_replay_and_quota(page: Page, client: ClusterClient) -> None:
+async def test_dead_letter_timeline_redrive_and_quota(page: Page, client: ClusterClient) -> None:
     """Markup in a user id, step, log or error is shown as text."""
     client.tasks.submit("fail_once", {"text": MARKUP}, user=MARKUP).wait(WAIT_S)
     await click(page, "Tasks")
@@ -196,7 +196,7 @@ async def test_dead_letter_timeline_replay_and_quota(page: Page, client: Cluster
     for _ in range(2):  # A live update leaves the step open.
         await page.wait_for_event("response", lambda response: response.url == page.url)
     await expect(card(page, "Timeline").get_by_role("definition")).to_be_visible()
-    await click(page, "Replay")
+    await click(page, "Redrive")
     await expect(card(page, "Summary")).to_contain_text("succeeded")
     await click(page, "Quotas")
     await click(card(page, "Top users today"), MARKUP)

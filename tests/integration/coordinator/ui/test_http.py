@@ -148,7 +148,7 @@ def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: Clu
     """The timeline survives success, counts an open reservation at its estimate, and is not listed for readers."""
     handle = client.tasks.submit("fail_once", {"text": "<plan>"}, user="ann")
     handle.wait(WAIT_S)
-    client.queues.replay([handle.id])
+    client.queues.redrive([handle.id])
     attempts = handle.wait(WAIT_S).attempts
     assert [each.tokens for each in attempts] == [50, 50]
     assert [(step.attempt, step.name) for step in handle.steps()] == [(1, "<plan>")]
@@ -163,7 +163,7 @@ def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
     visitor = Visitor(url).sign_in(client.tokens.create("bea", role="operator"))
     handle = client.tasks.submit("fail_once", {"text": ""}, user="bea")
     handle.wait(WAIT_S)
-    assert visitor.post("/actions/replay", id=handle.id).ok
+    assert visitor.post("/actions/redrive", id=handle.id).ok
     visitor.post("/actions/undrain", id="w1")
     visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
     logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]

@@ -159,7 +159,7 @@ def test_simulating_the_recorded_load(operator: Terminal) -> None:
     """It comes last, because a trace needs two minutes."""
     rows = "clusterctl metrics query busy_slots --pool gpt --since 7d --csv | grep -c ',[0-9]'"
     operator.wait_for(f"[ $({rows}) -ge 2 ]", 120 + WAIT_S)
-    assert "hpa" in operator.run(block("scale/autoscaling.md", "What-if replay") + "rm load.png")
+    assert "hpa" in operator.run(block("scale/autoscaling.md", "Simulation") + "rm load.png")
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:

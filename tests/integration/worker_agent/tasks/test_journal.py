@@ -115,12 +115,12 @@ def test_models_and_bytes_survive_a_replay(client: ClusterClient) -> None:
 
 
 @pytest.mark.behaviour
-def test_replaying_a_parent_runs_its_failed_child_again(client: ClusterClient, effects: Effects) -> None:
-    """The operator needs to replay only the parent."""
+def test_redriving_a_parent_runs_its_failed_child_again(client: ClusterClient, effects: Effects) -> None:
+    """The operator needs to redrive only the parent."""
     handle = client.tasks.submit("order", effects.arguments | {"child_fails": True})
     with pytest.raises(TaskFailed, match="declined"):
         handle.result(WAIT_S)
-    assert client.queues.replay([handle.id]) == 1
+    assert client.queues.redrive([handle.id]) == 1
     assert handle.result(WAIT_S) == 1
 
 
@@ -204,7 +204,7 @@ def test_the_children_of_a_dead_letter_outlast_other_results(tmp_path: Path) -> 
         assert [each.result(WAIT_S) for each in children] == [1, 1]
         later = client.tasks.submit("pay", Effects(tmp_path / "later").arguments | {"fails_first": False}, user="buyer")
         wait_until(lambda: has_expired(later), "a later result expires")
-        assert client.queues.replay([parent.id for parent in parents]) == 2
+        assert client.queues.redrive([parent.id for parent in parents]) == 2
         assert [parent.result(WAIT_S) for parent in parents] == [1, 1]
         assert [each.read() for each in orders] == [["paid"], ["paid"]]
 

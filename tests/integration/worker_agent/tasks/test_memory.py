@@ -82,7 +82,7 @@ def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Pat
         assert Path(f"{calls}.{waits}").read_text() == "call\n"
     wait_until(lambda: "user 'full' has used 99%" in str(list(client.status().problems)), "the status names the user")
     assert client.tasks.submit("forget", {"keep": 2}, user="full").result(WAIT_S) == [42, 2, ["history"]]
-    client.queues.replay([tasks[0].id])
+    client.queues.redrive([tasks[0].id])
     tasks[0].result(WAIT_S)
     assert len(calls.read_text().splitlines()) == 1
     client.tasks.submit("chat", {"message": "hi", "path": str(calls)}, user="full").result(WAIT_S)

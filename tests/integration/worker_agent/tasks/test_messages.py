@@ -82,14 +82,14 @@ def test_taken_messages_get_the_turns_outcome_after_a_restart(cluster: LocalClus
 
 
 def test_messages_return_when_their_taker_fails(user: User) -> None:
-    """The taker's output is retracted for them, and a replay of the dead letter does not take them again."""
+    """The taker's output is retracted for them, and a redrive of the dead letter does not take them again."""
     taker, second, third = user.queue("!", "b", "c")
     stream = second.stream(WAIT_S)
     assert next(stream) == "!bc"
     user.gate.touch()
     assert list(stream) == [Retraction(["!bc"], [0]), "bc"]
     assert (third.result(WAIT_S), third.get().taker_id) == ("bc", second.id)
-    user.client.queues.replay([taker.id])
+    user.client.queues.redrive([taker.id])
     with pytest.raises(TaskFailed):
         taker.result(WAIT_S)
     assert (first_output(taker), user.history()) == ("!", ["bc"])

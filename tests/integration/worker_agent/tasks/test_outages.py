@@ -147,8 +147,8 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     assert client.tasks.submit("ask", {"message": "."}, user="bob").result(WAIT_S) == "sent"
     wait_until(lambda: any("paused" in each and "STEP" in each for each in client.status().problems), "it is a problem")
     wait_until(lambda: "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}"), "it is shown")
-    assert clusterctl(cluster, "queues replay --all --paused") == "replayed 1 task"
-    assert clusterctl(cluster, f"queues replay {task.id}") == "replayed 1 task"
+    assert clusterctl(cluster, "queues replay --all --paused") == "redrove 1 task"
+    assert clusterctl(cluster, f"queues replay {task.id}") == "redrove 1 task"
     wait_until(lambda: task.get().state == "running", "it is tried again")
     assert client.tasks.submit("ask", {"message": "."}, user="bob").result(WAIT_S) == "sent"
     last = [each for each in task.get().attempts if each.finished_unix_ms][-1]

@@ -128,8 +128,8 @@ def test_a_replacement_in_another_pool_waits_for_the_unfinished_run(client: Clus
     assert client.schedules.delete(user="dee", all=True) == 2
 
 
-def test_a_dead_run_is_not_replayed_beside_a_newer_one(client: ClusterClient) -> None:
-    """The refusal changes nothing, and the replay becomes the schedule's last run."""
+def test_a_dead_run_is_not_redriven_beside_a_newer_one(client: ClusterClient) -> None:
+    """The refusal changes nothing, and the redriven task becomes the schedule's last run."""
     client.schedules.create("job", "broken", user="rita", at=datetime.now(UTC))
     dead = wait_for_run(client, "rita", "job", "failed").last_run
     client.schedules.create("job", "hold", user="rita", at=datetime.now(UTC))
@@ -137,10 +137,10 @@ def test_a_dead_run_is_not_replayed_beside_a_newer_one(client: ClusterClient) ->
     assert dead is not None
     assert newer is not None
     with pytest.raises(Refused, match="schedule 'job' of user 'rita' has an unfinished run"):
-        client.queues.replay([dead.task_id])
+        client.queues.redrive([dead.task_id])
     client.tasks.handle(newer.task_id).cancel()
     wait_for_run(client, "rita", "job", "cancelled")
-    assert client.queues.replay([dead.task_id]) == 1
+    assert client.queues.redrive([dead.task_id]) == 1
     replayed = wait_for_run(client, "rita", "job", "failed").last_run
     assert replayed is not None
     assert (replayed.task_id, len(client.tasks.handle(dead.task_id).get().attempts)) == (dead.task_id, 2)

@@ -81,7 +81,7 @@ def private_entries(cluster: LocalCluster, redis: RedisServer) -> tuple[int, int
 def test_erasing_leaves_nothing_and_new_tasks_start_empty(
     cluster: LocalCluster, client: ClusterClient, redis: RedisServer, tmp_path: Path
 ) -> None:
-    """Another user keeps everything, and that user's replay does not bring a child back."""
+    """Another user keeps everything, and that user's redrive does not bring a child back."""
     submit, marker = client.tasks.submit, tmp_path / "held"
     kept = submit("remember", {"text": "kept"}, user="bob")
     handles = [submit("remember", SECRET, user="ann", idempotency_key="first")]

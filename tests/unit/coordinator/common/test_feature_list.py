@@ -9,7 +9,7 @@ from coordinator.api.v1 import command_pb2, snapshot_pb2
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import UpgradeRequired
 from coordinator.core.control.feature import ControlPart, Subscription, control_parts
-from coordinator.core.control.interface import Applied, Event, HeartbeatReceived, Step
+from coordinator.core.control.interface import Applied, Event, HeartbeatReceived, Reaction
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import machine_parts
 from coordinator.core.machine.machine import apply_bytes, supported_version
@@ -80,13 +80,13 @@ class Recorder:
         self.events: list[type[Event]] = []
         self.wakes = 0
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         self.events.append(type(event))
-        return Step((), Monotonic(now + 0.1))
+        return Reaction((), Monotonic(now + 0.1))
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         self.wakes += 1
-        return Step()
+        return Reaction()
 
 
 def test_controllers_after_cron_get_their_own_events_and_wake_times(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,11 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, Forbidden
-from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError, Scope, make_provisioner
+from coordinator.features.scaling.provisioning.provisioners.interface import (
+    PoolScope,
+    ProvisionerError,
+    make_provisioner,
+)
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import Policy, Request, parse_policy
@@ -104,4 +108,4 @@ def test_other_platforms_get_a_clear_error(capsys: pytest.CaptureFixture[str]) -
     assert "needs Windows" in capsys.readouterr().err
     config = ClusterConfig(provisioner=ProvisionerSettings(kind="windows-service"))
     with pytest.raises(ProvisionerError, match="run on Windows"):
-        make_provisioner(Scope(config, "cluster", "gpt")).list()
+        make_provisioner(PoolScope(config, "cluster", "gpt")).list()

@@ -2,14 +2,14 @@
 
 from pathlib import Path
 
-from worker_agent.process.temporary import claim_prefix, create_directory
+from worker_agent.process.temporary import create_directory, reset_prefix
 
 
 def test_a_worker_removes_only_the_directories_of_its_previous_run(tmp_path: Path) -> None:
-    mine, other = (Path(create_directory(claim_prefix(str(tmp_path), worker))) for worker in ("w1", "w2"))
+    mine, other = (Path(create_directory(reset_prefix(str(tmp_path), worker))) for worker in ("w1", "w2"))
     (other / "file").touch()
     (mine / "link").symlink_to(other)
     (mine / "locked/inner").mkdir(parents=True)
     (mine / "locked").chmod(0)
-    claim_prefix(str(tmp_path), "w1")
+    reset_prefix(str(tmp_path), "w1")
     assert sorted(tmp_path.rglob("*")) == [other, other / "file"]

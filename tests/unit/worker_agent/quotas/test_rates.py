@@ -10,7 +10,7 @@ from coordinator.common.model.errors import QuotaExceeded, Unreachable
 from coordinator.features.quotas.policy import Policy
 from worker_agent.quotas.buckets import Buckets
 from worker_agent.quotas.rates import UserRates
-from worker_agent.tasks.executor.pause import EXTENSION_S_MAX, TimeLimit
+from worker_agent.tasks.executor.waiting import EXTENSION_S_MAX, TimeLimit
 
 
 def test_use_beyond_the_burst_waits_in_order() -> None:

@@ -72,7 +72,7 @@ async def test_a_turn_answers_its_users_queued_messages_once() -> None:
 
 
 async def test_a_failed_turn_gives_its_messages_back() -> None:
-    """The replay of the dead letter goes on without them."""
+    """The redrive of the dead letter goes on without them."""
     chat = Chat()
     chat.may_answer.set()
     chat.failing = "a"

@@ -12,7 +12,7 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 from worker_agent.runtime.metering.prices import Prices
-from worker_agent.runtime.metering.transcript import MESSAGES_MAX, Transcript
+from worker_agent.runtime.metering.prompts import MESSAGES_MAX, PromptRecorder
 from worker_agent.runtime.resources import SdkSettings
 
 OPENAI, PROXY = "https://api.openai.com/v1", "http://proxy/v1"
@@ -22,7 +22,7 @@ def request(*texts: str, model: str = "m", url: str = PROXY) -> ModelRequest:
     return ModelRequest("chat", url, model, [{"role": "user", "content": text} for text in texts], {}, 0, 0, 0)
 
 
-def record(transcript: Transcript, *texts: str) -> ModelCall:
+def record(transcript: PromptRecorder, *texts: str) -> ModelCall:
     call, prefixes = transcript.describe(request(*texts))
     transcript.remember(call.number, prefixes)
     return ModelCall.from_json(call.to_json())
@@ -50,7 +50,7 @@ def test_prices(url: str, model: str, answered_by: str, cost_usd: float | None) 
 
 def test_an_agent_loop_stores_each_message_once() -> None:
     """Each record has only what its call added, and names the call that has the rest."""
-    transcript, texts = Transcript(64_000), [f"message {number}" for number in range(200)]
+    transcript, texts = PromptRecorder(64_000), [f"message {number}" for number in range(200)]
     calls = [record(transcript, *texts[:count]) for count in range(2, 201, 2)]
     assert [message.text for call in calls for message in call.prompt] == texts
     assert (calls[-1].repeated_from, calls[-1].repeated_messages) == (99, 198)
@@ -58,9 +58,9 @@ def test_an_agent_loop_stores_each_message_once() -> None:
 
 def test_a_long_history_or_document_is_bounded() -> None:
     """The instructions and the question survive, and every cut is marked."""
-    call = record(Transcript(1_000), "rules", *["turn"] * 500, "a" * 10**6 + "z", "why? \ud800")
+    call = record(PromptRecorder(1_000), "rules", *["turn"] * 500, "a" * 10**6 + "z", "why? \ud800")
     texts = [message.text for message in call.prompt]
     assert (texts[:2], texts[-1], len(texts)) == (["rules", "483 messages"], "why? ?", MESSAGES_MAX + 1)
     assert (texts[-2][-1], "characters ...]" in texts[-2]) == ("z", True)
     assert 1_000 < len("".join(texts)) < 1_100
-    assert [message.role for message in record(Transcript(0), "secret").prompt] == ["omitted"]
+    assert [message.role for message in record(PromptRecorder(0), "secret").prompt] == ["omitted"]

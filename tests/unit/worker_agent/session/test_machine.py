@@ -29,8 +29,8 @@ from worker_agent.session.interface import (
     ReportsReady,
     Send,
     SendHeartbeat,
+    SessionOutput,
     SessionTimeouts,
-    Step,
     StopRequested,
     StreamEnded,
     StreamOpened,
@@ -53,7 +53,7 @@ class Driver:
             node, "prod", random.Random(7), cluster_id=cluster_id, generation=generation, times=TIMES
         )
         self.now = Monotonic(100.0)
-        self.step = Step()
+        self.step = SessionOutput()
         self.stream = 0
 
     def feed(self, event: Event) -> tuple[Action, ...]:
@@ -75,7 +75,7 @@ class Driver:
         """What the machine does when the master of the current stream sends something."""
         return self.feed(Received(self.stream, session_pb2.OpenResponse(**message)))  # type: ignore[arg-type]
 
-    def _took(self, step: Step) -> tuple[Action, ...]:
+    def _took(self, step: SessionOutput) -> tuple[Action, ...]:
         self.session.validate()
         self.step = step
         for action in step.actions:

@@ -7,13 +7,13 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import TaskOutput
 from worker_agent import App
-from worker_agent.tasks.gateway.chat.request import InvalidParameter, Turn, make_turn, parse_request
+from worker_agent.tasks.gateway.chat.request import InvalidParameter, TurnInput, make_turn, parse_request
 from worker_agent.tasks.gateway.chat.text import OutputRetracted, Reasoning, ReplyText
 
 HI = {"role": "user", "content": "hi"}
 
 
-def turn(**fields: Any) -> Turn:
+def turn(**fields: Any) -> TurnInput:
     app = App()
     app.task(lambda message, stop=None, user="": message, name="chat", chat=True)
     request = parse_request(json.dumps({"model": "chat", "messages": [HI], **fields}).encode())

@@ -87,7 +87,7 @@ class ChatRequest(BaseModel):
 
 
 @dataclass(frozen=True)
-class Turn:
+class TurnInput:
     """What a request means for one task."""
 
     arguments: str
@@ -111,7 +111,7 @@ def parse_request(body: bytes) -> ChatRequest:
         raise InvalidParameter(f"invalid {name or 'request body'}: {problem}", name or None) from None
 
 
-def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = False) -> Turn:
+def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = False) -> TurnInput:
     """Match a request with a task's parameters. Raises InvalidParameter."""
     parameters = json.loads(task.arguments_schema or "{}").get("properties", {})
     arguments: dict[str, object] = {}
@@ -145,7 +145,7 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
     except ValueError:
         raise InvalidParameter("the request contains a number that is not finite") from None
     digest = hashlib.sha256(request.model_dump_json().encode()).hexdigest()[:32]
-    return Turn(encoded, sorted(ignored), digest, text, [_file_of(each) for each in others if has_thread])
+    return TurnInput(encoded, sorted(ignored), digest, text, [_file_of(each) for each in others if has_thread])
 
 
 def _names_stored_file(message: ChatMessage) -> bool:

@@ -17,7 +17,7 @@ from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalR
 from coordinator.features.auth.tokens.model import Token
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk
-from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, Message, Run
+from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, FrontEndRun, Message
 from worker_agent.tasks.gateway.responses import describe_error, json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
 from worker_agent.tasks.gateway.threads import ThreadRoutes, parse_file, read_json
@@ -48,7 +48,7 @@ class FrontEndRoutes:
         # The import takes 0.2 s, which neither a worker's start nor the loop that serves shards should pay.
         self._ag_ui_types = self._ag_ui_types or await asyncio.to_thread(importlib.import_module, "ag_ui.core")
         body = await read_json(request, self._ag_ui_types.RunAgentInput)
-        run, renderer = Run(calls, body.thread_id), ag_ui.Renderer(body)
+        run, renderer = FrontEndRun(calls, body.thread_id), ag_ui.Renderer(body)
         message, answers = ag_ui.last_message(body), ag_ui.answers(body)
         await run.load(RECENT_EVENTS)
         stored, position = message and run.find(message), run.page.thread.length
@@ -67,7 +67,7 @@ class FrontEndRoutes:
     async def _send(self, request: web.Request) -> web.StreamResponse:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
         body = await read_json(request, ai_sdk.ChatBody)
-        run, subject, is_repeated = Run(calls, body.id), body.subject(), body.trigger == "regenerate-message"
+        run, subject, is_repeated = FrontEndRun(calls, body.id), body.subject(), body.trigger == "regenerate-message"
         await run.load(HISTORY_EVENTS if body.message_id or is_repeated else RECENT_EVENTS)
         if subject.role != "user":
             if is_repeated or not any(each.approval for each in subject.parts):
@@ -93,12 +93,12 @@ class FrontEndRoutes:
         run = await self._load(request, HISTORY_EVENTS)
         return json_response(ai_sdk.ui_messages(run.page.thread, run.history(run.page.thread.length)))
 
-    async def _load(self, request: web.Request, limit: int) -> Run:
+    async def _load(self, request: web.Request, limit: int) -> FrontEndRun:
         calls, _, _ = await self._threads.authorize(request, "ReadThread", schema.UserQuery)
-        await (run := Run(calls, request.match_info["id"])).load(limit)
+        await (run := FrontEndRun(calls, request.match_info["id"])).load(limit)
         return run
 
-    async def _reply(self, request: web.Request, run: Run, reply: ai_sdk.Reply) -> web.StreamResponse:
+    async def _reply(self, request: web.Request, run: FrontEndRun, reply: ai_sdk.Reply) -> web.StreamResponse:
         chunks = _ai_sdk_chunks(run, reply, await run.start_of(reply.turn))
         return await self._stream(request, chunks, ai_sdk.error_chunk, ai_sdk.HEADERS, b"data: [DONE]\n\n")
 
@@ -132,7 +132,7 @@ class FrontEndRoutes:
         return response
 
 
-async def _post(request: web.Request, token: Token, run: Run, message: Message) -> ThreadEvent:
+async def _post(request: web.Request, token: Token, run: FrontEndRun, message: Message) -> ThreadEvent:
     """Post a message, and return its turn and position."""
     task, options = request.match_info["task"], TaskSubmission(trace_context=trace_context(request))
     files = [await parse_file(*each) for each in message.files]
@@ -142,7 +142,7 @@ async def _post(request: web.Request, token: Token, run: Run, message: Message) 
     return ThreadEvent(turn=outcome.id, position=outcome.thread_position)
 
 
-async def _ag_ui_events(run: Run, renderer: ag_ui.Renderer, position: int) -> Batches:
+async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: int) -> Batches:
     yield [renderer.start()]
     if renderer.is_stale:
         await run.load(HISTORY_EVENTS)
@@ -161,7 +161,7 @@ async def _ag_ui_events(run: Run, renderer: ag_ui.Renderer, position: int) -> Ba
     yield renderer.finish(run.approvals(), run.end())
 
 
-async def _ai_sdk_chunks(run: Run, reply: ai_sdk.Reply, position: int) -> Batches:
+async def _ai_sdk_chunks(run: FrontEndRun, reply: ai_sdk.Reply, position: int) -> Batches:
     while True:
         run.turns = {reply.turn}
         async with aclosing(run.follow(position)) as updates:

@@ -13,8 +13,8 @@ from coordinator.features.threads.model import PAGE_EVENTS_MAX
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20
-"""`Run.load` reads no further page beyond this size. AG-UI's client refuses an event of over 10 MiB, and a snapshot of
-the history is one event."""
+"""`FrontEndRun.load` reads no further page beyond this size. AG-UI's client refuses an event of over 10 MiB, and a
+snapshot of the history is one event."""
 RECENT_EVENTS = 30
 """Enough to recognize a repeated message, and a client that has missed something."""
 
@@ -28,7 +28,7 @@ class Message(NamedTuple):
     """The arguments of `parse_file`."""
 
 
-class Run:
+class FrontEndRun:
     """One run. It is over once each of its turns has ended or waits for the user. A missing thread counts as empty."""
 
     def __init__(self, calls: ThreadCalls, thread: str) -> None:

@@ -39,7 +39,7 @@ class ArgumentChecker:
     def __init__(self, blobs_of: Callable[[str], RemoteBlobs]) -> None:
         self._large = LargeArguments(blobs_of)
         self._process = CheckerProcess()
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
         self._budget = LoopBudget()
 
     async def close(self) -> None:
@@ -102,6 +102,6 @@ class ArgumentChecker:
     async def _check_in_process(self, user: str, schema: str, text: str, deadline_s: float) -> str:
         if asyncio.get_running_loop().time() < deadline_s:
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline_s), self._turns.hold(user):
+                async with asyncio.timeout_at(deadline_s), self._fair_lock.hold(user):
                     return await self._process.find_problem(schema, text)
         raise Overloaded("too many large arguments are waiting for validation; try again later", retry_after_s=1.0)

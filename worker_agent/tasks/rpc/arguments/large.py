@@ -26,7 +26,7 @@ class LargeArguments:
     def __init__(self, blobs_of: Callable[[str], RemoteBlobs]) -> None:
         self._blobs_of = blobs_of
         self._process = CheckerProcess()
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
 
     async def close(self) -> None:
         """Stop the checker process."""
@@ -40,9 +40,9 @@ class LargeArguments:
         """
         store, (before, reference, after) = self._blobs_of(submission.user), found
         try:
-            # First, so that a shard that is down fails here and not while the others wait for their turn.
+            # First, so that a shard that is down fails here and not while the others wait for the lock.
             await store.hold(reference, generation=submission.generation if submission.HasField("generation") else None)
-            async with self._turns.hold(submission.user):
+            async with self._fair_lock.hold(submission.user):
                 parts: list[bytes] = []
                 for start in range(0, reference.parts, WINDOW):
                     indexes = range(start, min(start + WINDOW, reference.parts))

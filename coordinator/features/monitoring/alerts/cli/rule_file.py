@@ -23,7 +23,7 @@ def _check_duration(text: str) -> str | None:
 
 
 @dataclass(frozen=True)
-class _Entry:
+class _FileRule:
     """A rule in a file. See `AlertRule`."""
 
     name: str
@@ -49,7 +49,7 @@ class _Entry:
 
 @dataclass(frozen=True)
 class _File:
-    alerts: tuple[_Entry, ...] = ()
+    alerts: tuple[_FileRule, ...] = ()
 
 
 def load_rules(path: Path) -> list[AlertRule]:

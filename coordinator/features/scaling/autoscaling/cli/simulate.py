@@ -15,16 +15,16 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import Column, paragraph, table
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import (
+from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.simulation.model import (
     BAND_PERCENT,
     Outcome,
     Workload,
     missing_metrics,
-    replay,
+    simulate_policy,
 )
-from coordinator.features.scaling.autoscaling.replay.trace import read_trace
-from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, make_policy
+from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, parse_priority
 
 FIELDS = {
@@ -104,14 +104,14 @@ def simulate(
       clusterctl scale simulate requests.jsonl --service-s 8 --priority P0
     """
     with requires_extra("server", "the simulation"):
-        from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
+        from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 
     if math.isnan(service_s + (peak or 0)):
         raise click.UsageError("--peak and --service-s must be numbers")
     if plot:
         if plot.suffix.lower() not in CHART_FORMATS:
             raise click.BadParameter(f"{plot} must end in {', '.join(CHART_FORMATS)}", param_hint="--plot")
-        from coordinator.features.scaling.autoscaling.replay.plot import (
+        from coordinator.features.scaling.autoscaling.simulation.plot import (
             draw,  # Reports a missing extra before the long part.
         )
     settings = _choose_settings(session, pool, low, high, target)
@@ -125,11 +125,12 @@ def simulate(
         echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
     for rule in settings.rules:
         if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
-            echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
+            echo(f"warning: the simulation has no data for {missing}, which rule {rule.name} uses", err=True)
     sla_s = CLASSES[parse_priority(priority)].sla_s
-    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent, sla_s), replay_forecasts(trace, settings)
+    workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent, sla_s), simulate_forecasts(trace, settings)
     outcomes = {
-        name: replay(trace, make_policy(name, settings), settings, workload, forecasts) for name in policies or POLICIES
+        name: simulate_policy(trace, make_policy(name, settings), settings, workload, forecasts)
+        for name in policies or POLICIES
     }
     session.show(
         {name: {field: getattr(outcome, field) for field in FIELDS} for name, outcome in outcomes.items()},

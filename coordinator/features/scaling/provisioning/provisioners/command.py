@@ -16,8 +16,8 @@ import psutil
 from coordinator.common.runtime.files import make_private_directory
 from coordinator.features.scaling.provisioning.provisioners.interface import (
     CALL_TIMEOUT_S,
+    PoolScope,
     ProvisionerError,
-    Scope,
     inherited_environment,
 )
 from coordinator.features.scaling.provisioning.provisioners.local import DIRECTORY
@@ -28,7 +28,7 @@ OUTPUT_BYTES_MAX = 1 << 20
 class CommandProvisioner:
     """Runs the commands without a shell. Their inputs are environment variables, which other users cannot read."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: PoolScope) -> None:
         self._scope = scope
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:

@@ -7,13 +7,13 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from coordinator.common.model.extras import requires_extra
-from coordinator.features.scaling.provisioning.provisioners.interface import CALL_TIMEOUT_S, ProvisionerError, Scope
+from coordinator.features.scaling.provisioning.provisioners.interface import CALL_TIMEOUT_S, PoolScope, ProvisionerError
 
 
 class DockerProvisioner:
     """Uses the engine that DOCKER_HOST names, or the local one."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: PoolScope) -> None:
         self._scope = scope
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:

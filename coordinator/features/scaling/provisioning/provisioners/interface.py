@@ -30,7 +30,7 @@ class ProvisionerError(IndefiniteError):
 
 
 @dataclass(frozen=True)
-class Scope:
+class PoolScope:
     """The pool that a provisioner serves."""
 
     config: ClusterConfig
@@ -70,7 +70,7 @@ class Provisioner(Protocol):
         """Return every instance that holds resources, with why it has exited, or "" if it has not."""
 
 
-def make_provisioner(scope: Scope) -> Provisioner:
+def make_provisioner(scope: PoolScope) -> Provisioner:
     """Create the configured provisioner."""
     provisioner: Provisioner = resolve(KINDS[scope.settings.kind])(scope)
     return provisioner

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.model.extras import requires_extra
-from coordinator.features.scaling.provisioning.provisioners.interface import CALL_TIMEOUT_S, ProvisionerError, Scope
+from coordinator.features.scaling.provisioning.provisioners.interface import CALL_TIMEOUT_S, PoolScope, ProvisionerError
 
 NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 PAGE_PODS = 100
@@ -29,7 +29,7 @@ Json = dict[str, Any]
 class KubernetesProvisioner:
     """Uses $KUBECONFIG, the master's service account, or ~/.kube/config, in that order."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: PoolScope) -> None:
         self._scope = scope
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:

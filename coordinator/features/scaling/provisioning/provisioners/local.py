@@ -22,7 +22,7 @@ import psutil
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.files import make_private_directory
-from coordinator.features.scaling.provisioning.provisioners.interface import Scope, inherited_environment
+from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope, inherited_environment
 
 DIRECTORY = "_instances"
 """Not a valid id, so it cannot be a daemon's data directory."""
@@ -35,7 +35,7 @@ KILL_TIMEOUT_S = 5.0
 class LocalProvisioner:
     """Starts processes that outlive the master. They inherit its working directory and Python installation."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: PoolScope) -> None:
         self._scope = scope
         self._lock = threading.Lock()
         """Keeps `list` from seeing a directory whose process is about to start."""

@@ -117,8 +117,8 @@ def test_a_delayed_task_is_explained_and_cancelled(cli: Cli, client: ClusterClie
         list(client.tasks.handle(task_id).stream())
 
 
-def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
-    """A replayed task succeeds once the cause is fixed."""
+def test_dead_letters_are_listed_redriven_and_dropped(cli: Cli, client: ClusterClient, tmp_path: Path) -> None:
+    """A redriven task succeeds once the cause is fixed."""
     kept, dropped = (client.tasks.submit("read", {"path": str(tmp_path / "file")}) for _ in range(2))
     for task in (kept, dropped):
         assert "FileNotFoundError" in cli(f"tasks result {task.id}", 1)
@@ -127,7 +127,7 @@ def test_dead_letters_are_listed_replayed_and_dropped(cli: Cli, client: ClusterC
     assert all(text in cli("queues dead") for text in (kept.id, dropped.id, "FileNotFoundError"))
     (tmp_path / "file").write_text("fixed")
     assert cli(f"queues drop {dropped.id}") == "dropped 1 task"
-    assert cli("queues replay --all --queue high") == "replayed 1 task"
+    assert cli("queues replay --all --queue high") == "redrove 1 task"
     assert kept.result(WAIT_S) == "fixed"
     assert "matched no task" in cli(f"queues replay {kept.id}", 1)
     with pytest.raises(errors.TaskNotFound):

@@ -32,7 +32,7 @@ from worker_agent.data.state import routing
 from worker_agent.data.state.interface import Elsewhere, Endpoint
 from worker_agent.data.state.operations import NO_HINT, Operations
 from worker_agent.data.state.pipeline import Pipeline
-from worker_agent.data.state.routing import Scope, ShardHint, parse_shard_hint
+from worker_agent.data.state.routing import Routing, ShardHint, parse_shard_hint
 from worker_agent.data.storage.interface import StateItem, StoreFull
 
 ANN = "ann"
@@ -50,8 +50,8 @@ def get(*keys: str, stale: bool = False) -> state_pb2.ReadRequest:
 
 def scope(
     seconds: float = 5.0, *, is_idempotent: bool = True, hint: ShardHint = NO_HINT, forwarded: bool = False
-) -> Scope:
-    return Scope(asyncio.get_running_loop().time() + seconds, forwarded, hint, 100, is_idempotent)
+) -> Routing:
+    return Routing(asyncio.get_running_loop().time() + seconds, forwarded, hint, 100, is_idempotent)
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from worker_agent.data.storage.interface import StoreFull
 
 @pytest.mark.full
 async def test_restart_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store that cannot be replayed for lack of space is not corrupt, and opens once there is space."""
+    """A store that cannot be recovered for lack of space is not corrupt, and opens once there is space."""
     monkeypatch.setattr(commit_log, "FREE_BYTES_MIN", 0)
     monkeypatch.setattr(database, "FLUSH_CHECKPOINT_PAGES", 2_000)  # Each flush must need more space.
     with small_disk(disk := tmp_path / "disk"):

@@ -65,7 +65,7 @@ def test_tasks_in_every_state_survive_the_death_of_each_shard_worker(
     assert (again.id, again.is_duplicate) == (queued[0].id, True)
     assert [each.id for each in client.queues.dead().tasks] == [dead.id]
     gate.open("all")
-    assert client.queues.replay([dead.id]) == 1
+    assert client.queues.redrive([dead.id]) == 1
     collector.signal("item", 2)
     collector.signal("go")
     parent.cancel()

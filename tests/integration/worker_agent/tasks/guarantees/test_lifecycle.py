@@ -63,7 +63,7 @@ def test_serial_order_holds_through_retries_and_classes(client: ClusterClient, g
 
 
 def test_three_runs_with_backoff_make_a_dead_letter(client: ClusterClient, gate: Gate) -> None:
-    """Lists and counts cover every owner. A replay keeps the finished step, and commits once."""
+    """Lists and counts cover every owner. A redrive keeps the finished step, and commits once."""
     kept, dropped = users = spread_users(client)
     tasks = [gate.submit("fragile", user, user=user) for user in users]
     for task in (each.wait(WAIT_S) for each in tasks):
@@ -75,7 +75,7 @@ def test_three_runs_with_backoff_make_a_dead_letter(client: ClusterClient, gate:
     assert {each.id for each in tasks} <= {each.id for each in dead}
     wait_until(lambda: sum(each.dead for each in client.queues.list(pool="default")) == len(dead), "all are counted")
     gate.open("all")
-    assert (client.queues.replay([tasks[0].id]), client.queues.drop([tasks[1].id])) == (1, 1)
+    assert (client.queues.redrive([tasks[0].id]), client.queues.drop([tasks[1].id])) == (1, 1)
     tasks[0].result(WAIT_S)
     assert (history(client, kept), history(client, dropped)) == ([kept], [])
     assert sorted(gate.started()) == sorted(users)
@@ -95,7 +95,7 @@ def test_a_deadline_ends_a_task_that_runs_waits_or_is_in_line(client: ClusterCli
     assert "in-line" not in gate.started()
     assert (history(client, user), history(client, other)) == (["next"], ["first"])
     assert not {user, other} & {each.user for each in client.queues.dead().tasks}
-    assert client.queues.replay([in_line.id]) == 1
+    assert client.queues.redrive([in_line.id]) == 1
 
 
 def test_signals_are_buffered_in_order_up_to_a_limit(client: ClusterClient, user: str) -> None:

@@ -77,7 +77,7 @@ def test_a_backup_has_lines_signals_delays_and_dead_letters(
     assert handle(delayed.id).get().due_unix_ms == due_unix_ms
     assert client.tasks.submit("turn", gate.arguments("b"), user="bob", idempotency_key="b").id == queued[0].id
     gate.open("all")
-    assert client.queues.replay([dead.id]) == 1
+    assert client.queues.redrive([dead.id]) == 1
     handle(collector.id).signal("item", "after")
     handle(collector.id).signal("go")
     wait_until(lambda: all(is_gone(handle(each.id)) for each in (*queued, dead, collector)), "the tasks finish")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import CorruptData
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Journal, RaftEntry
 
 pytestmark = pytest.mark.windows
 
@@ -21,7 +21,7 @@ def open_journal(directory: Path, segment_bytes_max: int = 200) -> Journal:
     return Journal(directory, OWNER, segment_bytes_max)
 
 
-def entries(first: int, last: int, term: int = 1) -> Iterator[Entry]:
+def entries(first: int, last: int, term: int = 1) -> Iterator[RaftEntry]:
     """Yield distinguishable entries."""
     for index in range(first, last + 1):
         yield b"\x00command %d of term %d" % (index, term), index, term

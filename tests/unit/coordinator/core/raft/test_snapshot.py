@@ -13,7 +13,7 @@ from pysyncobj.config import SERIALIZER_STATE
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.state import State
 from coordinator.core.raft import Machine
-from coordinator.core.raft.storage.journal import Entry
+from coordinator.core.raft.storage.journal import RaftEntry
 from coordinator.core.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
 from tests.support.raft.machine import MACHINE
 
@@ -224,7 +224,7 @@ def written(directory: Path, *indexes: int) -> SnapshotStore:
     return store
 
 
-def not_in_log(before: Entry, last: Entry) -> bool:
+def not_in_log(before: RaftEntry, last: RaftEntry) -> bool:
     """Simulate a log that starts after the snapshot."""
     return False
 

@@ -18,7 +18,7 @@ from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, 
 from coordinator.features.cron.schedule.calendar import CronCalendar
 from coordinator.features.cron.schedule.parser import Every, compile_schedule
 from coordinator.features.cron.scheduler.catch_up import TimeCounter, make_plan
-from coordinator.features.cron.scheduler.catch_up_plans import TIMES_PER_TURN
+from coordinator.features.cron.scheduler.catch_up_plans import TIMES_PER_SLICE
 from coordinator.features.cron.scheduler.throttle import StartThrottle
 from tests.support.drivers.cron import START_MS, CronHarness
 
@@ -213,13 +213,13 @@ def test_catch_up_planning_is_spread_over_steps(
     assert "on_time" in first  # It does not wait for other jobs' plans.
     steps = [looks[0]]
     assert harness.control is not None
-    while harness.control._planner.next_turn is not None:
+    while harness.control._planner.next_slice is not None:
         looks[0] = 0
         harness.clock.advance(0.01)
         harness.tick()
         steps.append(looks[0])
-    assert max(steps) <= TIMES_PER_TURN + 1_700 + 2 * len(specs)
-    assert max(steps[1:]) <= TIMES_PER_TURN + 1_700
+    assert max(steps) <= TIMES_PER_SLICE + 1_700 + 2 * len(specs)
+    assert max(steps[1:]) <= TIMES_PER_SLICE + 1_700
     for spec in specs:
         job = JOBS.of(harness.state)[spec.id]
         schedule = compile_schedule(spec.schedule, "UTC")

@@ -15,7 +15,7 @@ from coordinator.api.v1.metrics_pb2 import MetricFrame
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, RAW, STEPS_MS, History
-from coordinator.features.monitoring.registry import Scope
+from coordinator.features.monitoring.registry import MetricScope
 
 START_MS = 20_000 * DAY_MS
 
@@ -62,7 +62,7 @@ def test_old_ranges_fall_back_to_coarser_data(history: History) -> None:
         ("cluster", 365, "gpt_tokens_per_min active_users tasks_completed"),
     ],
 )
-def test_retention(history: History, scope: Scope, days: int, metrics: str) -> None:
+def test_retention(history: History, scope: MetricScope, days: int, metrics: str) -> None:
     """Values can be read for their whole retention period, and are deleted after it."""
     values = {"": dict.fromkeys(metrics.split(), 7)}
     for first, last, expected in ((0, days, {"": [(START_MS, 7)]}), (days + 1, days + 3, {})):
@@ -86,7 +86,7 @@ def test_retention(history: History, scope: Scope, days: int, metrics: str) -> N
     ],
 )
 def test_key_metrics_keep_their_resolution(
-    history: History, tmp_path: Path, scope: Scope, step_ms: int, days: int, metrics: str
+    history: History, tmp_path: Path, scope: MetricScope, step_ms: int, days: int, metrics: str
 ) -> None:
     """So they do on a master that copies them. Other metrics fall back to coarser data."""
     times_ms = (0, step_ms, 3 * DAY_MS, 4 * DAY_MS, days * DAY_MS - 2 * MINUTE_MS, days * DAY_MS)

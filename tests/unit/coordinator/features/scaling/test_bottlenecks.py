@@ -22,7 +22,7 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.dev.local_cluster import make_config
 from coordinator.features.monitoring.expression import Expression
-from coordinator.features.monitoring.registry import Scope, Subject
+from coordinator.features.monitoring.registry import MetricScope, Subject
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.features.scaling.bottlenecks.detector import Detector
@@ -99,7 +99,7 @@ class Fleet(MachineDriver):
     def switches(self, name: str = "w1") -> CacheSwitches:
         return INSTANCES.of(self.state)[name].cache_switches
 
-    def subjects(self, scope: Scope) -> list[Subject]:
+    def subjects(self, scope: MetricScope) -> list[Subject]:
         return [subject for subject in self.data if subject.scope == scope]
 
     def values(self, subject: Subject) -> Mapping[str, float]:

@@ -1,4 +1,4 @@
-"""Group commit: shared syncs, buffered reads, and replay after crashes and disk faults."""
+"""Group commit: shared syncs, buffered reads, and recovery after crashes and disk faults."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ async def test_snapshot_keeps_buffered_rows(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("operation", [TruncateLog(0), BeginCopy(0, 0)])
-async def test_replay_does_not_restore_removed_records(tmp_path: Path, operation: TruncateLog | BeginCopy) -> None:
+async def test_recovery_does_not_restore_removed_records(tmp_path: Path, operation: TruncateLog | BeginCopy) -> None:
     """Records that a store has dropped stay dropped, although they are still in the commit log."""
     async with queued_stores(tmp_path, 1) as [store]:
         await store.append({"a": b"1"})
@@ -159,7 +159,7 @@ async def test_replay_does_not_restore_removed_records(tmp_path: Path, operation
         assert await recovered_keys(crash_image(tmp_path)) == []
 
 
-async def test_replay_ignores_deleted_and_replaced_stores(tmp_path: Path) -> None:
+async def test_recovery_ignores_deleted_and_replaced_stores(tmp_path: Path) -> None:
     """A deleted store is not recreated, and a new store of the same shard gets no old records."""
     async with queued_stores(tmp_path, 2) as stores:
         await asyncio.gather(*(store.write({"a": b"1"}) for store in stores))
@@ -203,7 +203,7 @@ async def test_store_without_a_log_token(tmp_path: Path) -> None:
 
 
 async def test_failed_log_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The failed append is not replayed over later ones, and a new log file takes over."""
+    """The failed append is not reapplied over later ones, and a new log file takes over."""
     write = CommitLog.write
 
     def fail(log: CommitLog, offset: int, frame: bytes) -> None:

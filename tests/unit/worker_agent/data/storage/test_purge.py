@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.keys import GENERATION_KEY
 from tests.unit.worker_agent.data.storage.test_store import SHARD, record, write
-from worker_agent.data.storage.commit_log import Entry
+from worker_agent.data.storage.commit_log import RedoEntry
 from worker_agent.data.storage.commit_loop import CommitLoop
 from worker_agent.data.storage.purge import copy_rows, purge_unshared, swap
 from worker_agent.data.storage.queue import StoreQueue
@@ -56,7 +56,7 @@ def test_a_purge_keeps_the_rows_and_what_is_written_meanwhile(path: Path) -> Non
         assert not has_secret(path)
         assert [store.is_purged(*each) for each in (("ann", 5), ("ann", 6), ("cid", 7))] == [True, False, False]
         assert [item.value for item in store.reader().get("bob", ["a", "b", "c"])] == [b"1"]
-    with closing(ShardStore(path, logged=[Entry(7, store.log_token, 0, [record(205, "bob", {})])])) as store:
+    with closing(ShardStore(path, logged=[RedoEntry(7, store.log_token, 0, [record(205, "bob", {})])])) as store:
         assert (store.digest(), store.needs_purge) == (digest, True)
         assert (store.position().first, store.position().last, store.position().epoch_seen) == (202, 205, 9)
         cursor = store.scrub(b"")

@@ -98,13 +98,13 @@ def test_a_new_dispatcher_observes_nothing_twice(fleet: Pool) -> None:
     fleet.check(1_000, 1_000, 2_000)
 
 
-def test_a_replay_starts_a_new_clock(fleet: Pool) -> None:
+def test_a_redrive_starts_a_new_clock(fleet: Pool) -> None:
     """The time as a dead letter does not count."""
     task_id = fleet.submit()
     fleet.start()
     fleet.finish("REJECTED")
     fleet.wait(3_600)
-    fleet.on_task(Owner.replay, task_id)
+    fleet.on_task(Owner.redrive, task_id)
     fleet.wait(1)
     fleet.start()
     fleet.finish()

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.support.drivers.owner import Fleet
-from tools.benchmarks.quota.replay import SLA_S, Replay, Request
+from tools.benchmarks.quota.simulation import SLA_S, QuotaSimulation, Request
 from worker_agent import App, BlockingContext, Throttled
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED
 from worker_agent.testing import AppTester
@@ -82,11 +82,11 @@ def test_one_heavy_user_does_not_cost_the_others_their_sla() -> None:
     rng = Random(1)
     times_s = accumulate(rng.expovariate(5) for _ in range(1_500))
     requests = [Request(at_s, int(rng.expovariate(1 / 1_100)), rng.randrange(20, 400)) for at_s in times_s]
-    assert 0.9 < Replay(requests, has_quotas=False).sla_share(heavy=False) < 1
-    replay = Replay(requests, has_quotas=True)
-    assert replay.sla_share(heavy=False) == 1
-    allowance = replay.burst + replay.tokens_per_min * (requests[-1].at_s + SLA_S) / 60
-    assert 0.9 * allowance < replay.tokens["heavy"] <= allowance
+    assert 0.9 < QuotaSimulation(requests, has_quotas=False).sla_share(heavy=False) < 1
+    simulation = QuotaSimulation(requests, has_quotas=True)
+    assert simulation.sla_share(heavy=False) == 1
+    allowance = simulation.burst + simulation.tokens_per_min * (requests[-1].at_s + SLA_S) / 60
+    assert 0.9 * allowance < simulation.tokens["heavy"] <= allowance
 
 
 async def test_handlers_can_be_tested_against_a_budget() -> None:

@@ -9,7 +9,7 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import DEFAULT_PRIORITY
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.runtime.requests import ForgetReads
-from worker_agent.tasks.executor.attempt import PROGRESS_REPORT_S, Attempt
+from worker_agent.tasks.executor.attempt import PROGRESS_REPORT_S, ExecutorAttempt
 from worker_agent.tasks.executor.holder import Held
 
 
@@ -17,7 +17,9 @@ from worker_agent.tasks.executor.holder import Held
 async def test_requests_and_log_lines_are_progress(logs: bool) -> None:
     """A short task sends no report, and a busy one few."""
     services = MagicMock(settings=TaskSettings(), clock=(clock := ManualClock()))
-    attempt = Attempt(Held(1, TaskAssignment(task_id="a", attempt=1, priority=DEFAULT_PRIORITY), 0, 0), services)
+    attempt = ExecutorAttempt(
+        Held(1, TaskAssignment(task_id="a", attempt=1, priority=DEFAULT_PRIORITY), 0, 0), services
+    )
     attempt.task.cancel()
     for seconds, reports in ((1, 0), (PROGRESS_REPORT_S, 1), (0, 1), (PROGRESS_REPORT_S, 2)):
         clock.advance(seconds)

@@ -6,20 +6,20 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice
 from coordinator.common.model.clock import ManualClock
-from worker_agent.tasks.executor.pause import Pause
+from worker_agent.tasks.executor.waiting import Waiter
 
 
 @pytest.mark.parametrize("is_leaving", [False, True])
 async def test_it_is_idle_and_makes_way(is_leaving: bool) -> None:
     """Neither the user's next task nor a shutdown waits for its patience to run out."""
     changed = asyncio.Event()
-    pause = Pause(ManualClock(), changed.set)
-    lingering = asyncio.create_task(pause.linger(600))
+    waiter = Waiter(ManualClock(), changed.set)
+    lingering = asyncio.create_task(waiter.linger(600))
     await changed.wait()
-    assert pause.is_idle
+    assert waiter.is_idle
     if is_leaving:
-        pause.leave()
+        waiter.leave()
     else:
-        pause.notify(AttemptNotice(must_yield=True))
+        waiter.notify(AttemptNotice(must_yield=True))
     await lingering
-    assert not pause.is_idle
+    assert not waiter.is_idle

@@ -104,14 +104,14 @@ def test_the_delay_of_a_child_counts_from_the_commit(fleet: Fleet, parent: Attem
     assert fleet.assigned[0].assignment.user == user
 
 
-def test_a_replayed_parent_replays_its_failed_child(fleet: Fleet, parent: Attempt, user: str) -> None:
+def test_a_redriven_parent_redrives_its_failed_child(fleet: Fleet, parent: Attempt, user: str) -> None:
     """It would otherwise fail again at once."""
     fleet.attach("w2", names=("second",))
     child = parent.child("second", user=user)
     for _ in range(2):
         fleet.assigned[-1].finish("REJECTED")
     fleet.wait(1)
-    fleet.on_task(Owner.replay, parent.task_id)
+    fleet.on_task(Owner.redrive, parent.task_id)
     assert not fleet.assigned[0].ask(result_of=child).tasks
     assert fleet.states(child) == "running"
 

@@ -116,7 +116,7 @@ def test_every_turn_completes_in_order_soon_after_a_long_outage(fleet: Fleet) ->
 
 
 def test_an_outage_of_over_an_hour_fails_with_its_cause(fleet: Fleet) -> None:
-    """The hour counts from the last finished step, and a replay gets another."""
+    """The hour counts from the last finished step, and a redrive gets another."""
     fleet.attach()
     task = fleet.submit()
     run_outage(fleet, 3_000)

@@ -51,14 +51,14 @@ def test_an_idempotency_key_lives_exactly_as_long_as_its_task(fleet: Fleet, user
     assert fleet.submit(user=user, idempotency_key="k") == fleet.finish() == task
 
 
-def test_expired_tasks_can_be_replayed_but_are_not_dead_letters(fleet: Fleet) -> None:
+def test_expired_tasks_can_be_redriven_but_are_not_dead_letters(fleet: Fleet) -> None:
     """The new result gets a full time to live."""
     task = fleet.submit(deadline_s=1)
     fleet.wait(2)
     fleet.failover()
     fleet.sweep(0.9 * DAY_S)
     assert (listed(fleet, states=[EXPIRED]), fleet.metrics()["dead_letters"]) == ([task], 0)
-    fleet.on_task(Owner.replay, task)
+    fleet.on_task(Owner.redrive, task)
     fleet.attach()
     fleet.finish()
     fleet.sweep(0.9 * DAY_S)
@@ -94,7 +94,7 @@ async def test_a_task_holds_its_blobs_for_as_long_as_it_needs_them(
     assert await released_holders(fleet.statuses, holders) == []
 
 
-def test_dead_letters_are_counted_listed_and_replayed(fleet: Fleet) -> None:
+def test_dead_letters_are_counted_listed_and_redriven(fleet: Fleet) -> None:
     """They survive a failover, and lists contain no payloads."""
     fleet.attach()
     first, second = (fleet.submit(user=user, attempts_max=1, arguments='{"secret":1}') for user in ("ann", "bob"))
@@ -103,7 +103,7 @@ def test_dead_letters_are_counted_listed_and_replayed(fleet: Fleet) -> None:
     fleet.failover()
     assert (listed(fleet, states=[FAILED]), fleet.metrics()["dead_letters"]) == ([second, first], 2)
     assert (listed(fleet, user="ann"), listed(fleet, queue="critical")) == ([first], [])
-    fleet.on_task(Owner.replay, first)
+    fleet.on_task(Owner.redrive, first)
     fleet.finish(result='"secret"')
     assert [attempt.number for attempt in fleet.task(first).attempts] == [1, 2]
     assert (listed(fleet, states=[SUCCEEDED]), fleet.metrics()["dead_letters"]) == ([first], 1)

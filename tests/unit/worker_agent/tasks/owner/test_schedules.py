@@ -112,37 +112,37 @@ def test_a_run_that_expired_unstarted_is_submitted_again(fleet: Schedules) -> No
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_a_replayed_run_holds_back_its_schedule(fleet: Schedules, is_deleted: bool) -> None:
+def test_a_redriven_run_holds_back_its_schedule(fleet: Schedules, is_deleted: bool) -> None:
     """It does so even if the name is created again afterwards."""
     fleet.schedule(every_s=10)
     fleet.until_due(10)
     dead = fleet.finish("REJECTED")
     if is_deleted:
         fleet.commit(beat=None)
-    fleet.on_task(Owner.replay, dead)
+    fleet.on_task(Owner.redrive, dead)
     fleet.schedule(every_s=10)
     fleet.wait(50)
     assert (len(fleet.assigned), fleet.finish(), fleet.runs(30)) == (1, dead, 3)
 
 
-def test_a_replay_is_refused_beside_an_unfinished_run(fleet: Schedules) -> None:
+def test_a_redrive_is_refused_beside_an_unfinished_run(fleet: Schedules) -> None:
     """It is allowed as soon as that has ended, before the schedule's next visit."""
     fleet.schedule(every_s=3600)
     fleet.until_due(3600)
     dead = fleet.finish("REJECTED")
     fleet.until_due(3600)
     with pytest.raises(Refused, match="unfinished run"):
-        fleet.on_task(Owner.replay, dead)
+        fleet.on_task(Owner.redrive, dead)
     fleet.worker.holds_jobs = True
     fleet.finish()
-    fleet.on_task(Owner.replay, dead)
+    fleet.on_task(Owner.redrive, dead)
 
 
-def test_replaying_a_one_time_run_does_not_renew_its_schedule(fleet: Schedules) -> None:
+def test_redriving_a_one_time_run_does_not_renew_its_schedule(fleet: Schedules) -> None:
     """Nor does a turn that repeats the call meanwhile. It is forgotten after a day."""
     at = datetime.fromtimestamp(fleet.clock.wall_ms() // 1000, UTC)
     fleet.schedule(at=at)
-    fleet.on_task(Owner.replay, fleet.finish("REJECTED"))
+    fleet.on_task(Owner.redrive, fleet.finish("REJECTED"))
     fleet.schedule(at=at)
     assert fleet.runs(500) == 1
     fleet.wait(DAY_S)

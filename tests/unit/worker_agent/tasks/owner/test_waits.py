@@ -9,7 +9,7 @@ import pytest
 from coordinator.common.model.errors import TaskFinished
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.runtime.requests import Wait
-from worker_agent.tasks.executor.pause import resident_s
+from worker_agent.tasks.executor.waiting import in_memory_s
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ def test_waiting_tasks_are_not_demand(fleet: Fleet) -> None:
 def test_replays_of_an_endless_loop_take_linear_time() -> None:
     """A year of half-hourly turns would otherwise replay 460 million entries."""
     request = Wait("committed", 1, [], [])
-    replayed = sum(entries for entries in range(0, 3 * 17_520, 3) if resident_s(request, entries, 0) < 1800)
+    replayed = sum(entries for entries in range(0, 3 * 17_520, 3) if in_memory_s(request, entries, 0) < 1800)
     assert replayed < 1_000_000
 
 

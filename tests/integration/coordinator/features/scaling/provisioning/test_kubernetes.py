@@ -11,9 +11,9 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.scaling.provisioning.provisioners import kubernetes
 from coordinator.features.scaling.provisioning.provisioners.interface import (
+    PoolScope,
     Provisioner,
     ProvisionerError,
-    Scope,
     make_provisioner,
 )
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
@@ -28,7 +28,7 @@ ENVIRONMENT = {"WORKER_AGENT_TOKEN": "hunter2"}
 
 def provisioner(cluster_id: str = "c1", pool: str = "GPT_", **settings: Any) -> Provisioner:
     config = ClusterConfig(provisioner=ProvisionerSettings(kind="kubernetes", **{"image": "agent:1", **settings}))
-    return make_provisioner(Scope(config, cluster_id, pool))
+    return make_provisioner(PoolScope(config, cluster_id, pool))
 
 
 @pytest.fixture

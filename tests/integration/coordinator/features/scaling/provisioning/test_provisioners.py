@@ -15,9 +15,9 @@ from coordinator.common.config.loader import validate
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.features.scaling.provisioning.provisioners.interface import (
+    PoolScope,
     Provisioner,
     ProvisionerError,
-    Scope,
     make_provisioner,
 )
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
@@ -25,7 +25,7 @@ from coordinator.features.scaling.provisioning.settings import ProvisionerSettin
 
 def provisioner(directory: Path, cluster_id: str = "c1", **settings: Any) -> Provisioner:
     config = ClusterConfig(data_directory=str(directory), provisioners=(ProvisionerSettings("gpt", **settings),))
-    return make_provisioner(Scope(config, cluster_id, "gpt"))
+    return make_provisioner(PoolScope(config, cluster_id, "gpt"))
 
 
 def python(code: str) -> tuple[str, ...]:

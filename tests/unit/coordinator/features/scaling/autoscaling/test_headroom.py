@@ -6,10 +6,10 @@ import random
 import pytest
 
 from coordinator.features.scaling.autoscaling.headroom import DEVIATIONS, BurstMeter
-from coordinator.features.scaling.autoscaling.replay.policies import make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import Outcome, Workload, replay
-from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.simulation.model import Outcome, Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.policies import make_policy
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 
 SETTINGS = PoolScalingSettings()
 BURSTS = ([20.0] * 20 + [200.0] * 4) * 30
@@ -17,7 +17,7 @@ BURSTS = ([20.0] * 20 + [200.0] * 4) * 30
 
 
 def simulate(values: list[float], workload: Workload, policy: str = "tracking") -> Outcome:
-    return replay(Trace(0, 5, values), make_policy(policy, SETTINGS), SETTINGS, workload)
+    return simulate_policy(Trace(0, 5, values), make_policy(policy, SETTINGS), SETTINGS, workload)
 
 
 @pytest.mark.parametrize("mean", [100, 10_000])

@@ -1,4 +1,4 @@
-"""Trace files, the replay's model, and `clusterctl scale simulate`."""
+"""Trace files, the simulation's model, and `clusterctl scale simulate`."""
 
 import json
 import math
@@ -9,11 +9,11 @@ import pytest
 
 from coordinator.cli import main
 from coordinator.features.scaling.autoscaling.autoscaler import Observation
-from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
-from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import Workload, replay
-from coordinator.features.scaling.autoscaling.replay.trace import Trace, read_trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
+from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
+from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, make_policy
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace, read_trace
 
 SETTINGS = PoolScalingSettings()
 
@@ -81,7 +81,7 @@ def test_the_model_matches_a_hand_calculation() -> None:
         def size(self, current: int, seen: Observation) -> int:
             return 2 if seen.metrics["queue_depth"] else current
 
-    outcome = replay(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, Workload(startup_s=30, service_s=1))
+    outcome = simulate_policy(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, Workload(startup_s=30, service_s=1))
     assert outcome.backlog_max == 5 * 35
     assert outcome.instance_hours * 3_600 == pytest.approx(200 + 95)
     assert (outcome.in_band_share, outcome.overloaded_share) == (130 / 200, 65 / 200)
@@ -91,7 +91,7 @@ def test_the_model_matches_a_hand_calculation() -> None:
 
 def test_hpa_has_its_tolerance_and_stabilization() -> None:
     """It ignores 76%, follows 98%, and shrinks five minutes after the load."""
-    outcome = replay(Trace(0, 600, [70, 76, 97, 34]), make_policy("hpa", SETTINGS), SETTINGS, Workload())
+    outcome = simulate_policy(Trace(0, 600, [70, 76, 97, 34]), make_policy("hpa", SETTINGS), SETTINGS, Workload())
     sizes = {point.time_s: point.instances for point in outcome.points}
     assert [sizes[time_s] for time_s in (1_195, 1_795, 2_080, 2_130)] == [10, 14, 14, 5]
 
@@ -102,17 +102,18 @@ def test_rules_see_their_windows(busy_minutes: int, size: int) -> None:
     rule = ScalingRule("sustained", "avg(busy_slots, 5m) > 4", for_s=0)
     settings = PoolScalingSettings(instances_max=2, rules=(rule,))
     trace = Trace(0, 60, [1.0] * 20 + [6.0] * busy_minutes + [1.0])
-    assert replay(trace, make_policy("rules", settings), settings, Workload()).instances_max == size
+    assert simulate_policy(trace, make_policy("rules", settings), settings, Workload()).instances_max == size
 
 
 def test_forecasts_prevent_overload_without_seeing_the_future() -> None:
     """An hourly peak is learned, and changing later values changes no earlier forecast."""
     values = [100.0 if minute % 60 >= 50 else 30.0 for minute in range(600)]
     trace = Trace(0, 60, values)
-    forecasts = replay_forecasts(trace, SETTINGS)
-    assert replay_forecasts(Trace(0, 60, [*values[:400], 999]), SETTINGS) == forecasts[:401]
+    forecasts = simulate_forecasts(trace, SETTINGS)
+    assert simulate_forecasts(Trace(0, 60, [*values[:400], 999]), SETTINGS) == forecasts[:401]
     reactive, predictive = (
-        replay(trace, make_policy("tracking", SETTINGS), SETTINGS, Workload(), each) for each in ([], forecasts)
+        simulate_policy(trace, make_policy("tracking", SETTINGS), SETTINGS, Workload(), each)
+        for each in ([], forecasts)
     )
     assert predictive.overloaded_share < reactive.overloaded_share
 
@@ -139,4 +140,4 @@ def test_simulate_warns_about_metrics_that_it_lacks(path: Path, capsys: pytest.C
         '[scaling.pools.gpt.rules.waiting]\nwhen = "wait_time > 2s"\n'
     )
     assert main.run(["--config", str(config), "scale", "simulate", str(path), "--pool", "gpt"]) == 0
-    assert capsys.readouterr().err == "warning: the replay has no data for response_time, which rule slow uses\n"
+    assert capsys.readouterr().err == "warning: the simulation has no data for response_time, which rule slow uses\n"

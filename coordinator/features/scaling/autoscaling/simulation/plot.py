@@ -1,4 +1,4 @@
-"""Draw a replay. Importing this module raises ConfigError if the plot extra is missing."""
+"""Draw a simulation. Importing this module raises ConfigError if the plot extra is missing."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.replay.simulation import BAND_PERCENT, Outcome
-from coordinator.features.scaling.autoscaling.replay.trace import Trace
+from coordinator.features.scaling.autoscaling.simulation.model import BAND_PERCENT, Outcome
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 
 with requires_extra("plot", "--plot"):
     from matplotlib.figure import Figure

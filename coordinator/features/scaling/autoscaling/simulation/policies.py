@@ -1,4 +1,4 @@
-"""The policies that a replay can compare."""
+"""The policies that a simulation can compare."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ POLICIES = ("tracking", "rules", "hpa")
 
 
 class Policy(Protocol):
-    """Chooses a pool's size. An object serves one replay."""
+    """Chooses a pool's size. An object serves one simulation."""
 
     def size(self, current: int, seen: Observation) -> int:
         """Return the desired number of instances."""
@@ -38,7 +38,7 @@ class AutoscalerPolicy:
         self._recent.appendleft(seen)
         while self._recent[-1].now_s <= seen.now_s - WINDOW_S_MAX:
             self._recent.pop()
-        self._scale = self._scale or PoolScale("replay", current)
+        self._scale = self._scale or PoolScale("simulation", current)
         decision = self._autoscaler.decide(self._scale, seen._replace(window=self._window))
         if self._autoscaler.should_record(self._scale, decision, seen.now_s):
             self._scale = self._scale.apply(decision)

@@ -13,10 +13,10 @@ from coordinator.common.model import Clock
 from coordinator.features.tasks.waits import admits
 from worker_agent.runtime.requests import Signal, Wait, Wakeup
 
-RESIDENT_S = 5.0
+IN_MEMORY_S = 5.0
 """How long a waiting attempt stays in memory before it is suspended. A longer sleep is suspended at once."""
 FREE_ENTRIES = 100
-RESIDENT_S_PER_ENTRY = 1.0
+IN_MEMORY_S_PER_ENTRY = 1.0
 """Each journal entry beyond `FREE_ENTRIES` adds this to the time in memory, because resuming replays all entries. A
 loop that sleeps forever therefore ends up staying in memory, and replays take a bounded share of its time."""
 CLOCK_CHECK_S = 60.0
@@ -28,15 +28,15 @@ EXTENSION_S_MAX = 900.0
 """The most that throttling can add to a timeout. Without a bound, an endless download would hold its slot for days."""
 
 
-def resident_s(request: Wait, entries: int, idle_attempts: int) -> float:
+def in_memory_s(request: Wait, entries: int, idle_attempts: int) -> float:
     """Return how long an idle attempt whose step log has `entries` should stay in memory."""
     if request.activity in ("running", "held"):
         return math.inf
     if idle_attempts >= FULL and not request.children:
         return 0
     # Deadlock detection starts while a parent is in memory, so a parent always stays for a while.
-    base_s = RESIDENT_S if request.children or idle_attempts < CROWDED else 0
-    return base_s + RESIDENT_S_PER_ENTRY * max(0, entries - FREE_ENTRIES)
+    base_s = IN_MEMORY_S if request.children or idle_attempts < CROWDED else 0
+    return base_s + IN_MEMORY_S_PER_ENTRY * max(0, entries - FREE_ENTRIES)
 
 
 class TimeLimit:
@@ -86,8 +86,8 @@ class TimeLimit:
             self._timer = None
 
 
-class Pause:
-    """Serves the `Wait` requests of one attempt. It is unrelated to a task that is paused after a failed replay."""
+class Waiter:
+    """Serves the `Wait` requests of one attempt."""
 
     def __init__(self, clock: Clock, on_change: Callable[[], None]) -> None:
         """`on_change` is called when `is_idle` or `current_wait` has changed."""

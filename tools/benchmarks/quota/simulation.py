@@ -1,4 +1,4 @@
-"""Replay LLM requests through the real dispatcher and ledger machines, in virtual time and without I/O.
+"""Send LLM requests through the real dispatcher and ledger machines, in virtual time and without I/O.
 
 Of 50 users, one sends half of the requests. The pool is sized so that all requests together overload it by 10%. With
 quotas, each user may take a tenth of the mean token rate and a quarter of the slots. A request reserves its prompt and
@@ -27,7 +27,7 @@ from worker_agent.quotas.instance import RECHECK_S_MAX
 from worker_agent.quotas.ledger import Ledger
 from worker_agent.tasks.dispatcher.instances import Claim, Offer
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 
 USERS = 50
 LOAD = 1.1
@@ -54,7 +54,7 @@ class Request(NamedTuple):
         return 0.2 + self.prompt_tokens / 10_000 + self.reply_tokens / 50
 
 
-class Replay:
+class QuotaSimulation:
     """One run over requests that are sorted by time, starting at zero. It stands in for the tasks' owner."""
 
     is_stalled = False
@@ -114,7 +114,7 @@ class Replay:
     def _submit(self, task_id: str, user: str) -> None:
         task = task_pb2.Task(id=task_id, name="chat", user=user, pool="gpt", priority=DEFAULT_PRIORITY)
         task.sequence, task.due_unix_ms, task.expires_unix_ms = int(task_id), self._clock.wall_ms(), NEVER_MS
-        self._tasks[task_id], entry = task, Entry(task, self)
+        self._tasks[task_id], entry = task, QueueEntry(task, self)
         self._pool.on_submitted(entry)
         self._pool.release(entry)
 
@@ -122,7 +122,7 @@ class Replay:
         self._load.busy += change
         self._load.free = self._load.unreserved = self.slots - self._load.busy
 
-    def start(self, entry: Entry, offer: Offer) -> None:
+    def start(self, entry: QueueEntry, offer: Offer) -> None:
         """Run an attempt, which first asks the ledger."""
         self._pool.move(entry, Phase.RUNNING)
         self._occupy(1)
@@ -142,16 +142,16 @@ class Replay:
         duration_s = request.service_s if decision.allowed else THROTTLED_ATTEMPT_S
         self._after(duration_s, partial(self._finish, claim, result))
 
-    def expire(self, entry: Entry, error: str = "") -> None:
+    def expire(self, entry: QueueEntry, error: str = "") -> None:
         raise AssertionError("no request expires")
 
-    def resume(self, entry: Entry, version: str = "") -> None:
+    def resume(self, entry: QueueEntry, version: str = "") -> None:
         raise AssertionError("no request is paused")
 
-    def park(self, entry: Entry) -> None:
+    def park(self, entry: QueueEntry) -> None:
         raise AssertionError("the owner never stalls")
 
-    def has_followers_in_line(self, entry: Entry) -> bool:
+    def has_followers_in_line(self, entry: QueueEntry) -> bool:
         return False
 
     def _finish(self, claim: Claim, result: dispatch_pb2.AttemptResult) -> None:

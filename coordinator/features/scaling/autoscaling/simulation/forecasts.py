@@ -7,11 +7,11 @@ import numpy as np
 from coordinator.features.scaling.autoscaling.autoscaler import FORECAST_HORIZON_S
 from coordinator.features.scaling.autoscaling.forecast import Forecaster
 from coordinator.features.scaling.autoscaling.prediction import HISTORY_S, STEP_S
-from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 
 
-def replay_forecasts(trace: Trace, settings: PoolScalingSettings) -> list[float | None]:
+def simulate_forecasts(trace: Trace, settings: PoolScalingSettings) -> list[float | None]:
     """Return a forecast for each step of the trace, made from earlier steps only. Shadow forecasts are None."""
     if settings.forecast == "off":
         return []

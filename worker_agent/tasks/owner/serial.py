@@ -21,13 +21,13 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.model import CHANNEL_PREFIX, CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX
-from worker_agent.tasks.dispatcher.queues import Entry, Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.rows import RELATIVES, Home, log_prefix
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.owner.attempts import Attempt
+    from worker_agent.tasks.owner.attempts import OwnerAttempt
 
 SEARCHED_MAX = 1_000
 """The most tasks of a line that one request examines."""
@@ -41,7 +41,7 @@ UNSTORED_OUTPUTS_MAX = 50_000
 over 11 bytes."""
 
 
-class LiveTask(Entry):
+class LiveTask(QueueEntry):
     """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
 
     __slots__ = ("attempt", "draft", "home", "is_suspended", "line", "resident")
@@ -50,7 +50,7 @@ class LiveTask(Entry):
         super().__init__(task, home.owner)
         self.home = home
         self.line: Line | None = None
-        self.attempt: Attempt | None = None
+        self.attempt: OwnerAttempt | None = None
         self.is_suspended = task.HasField("wait")
         self.resident = task.awaited_resident
         self.draft: Draft | None = None

@@ -19,7 +19,7 @@ LABEL_CHARS_MAX = 500
 ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
 
 
-class Transcript:
+class PromptRecorder:
     """The prompts of one attempt."""
 
     def __init__(self, prompt_chars_max: int) -> None:

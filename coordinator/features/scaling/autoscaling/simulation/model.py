@@ -17,9 +17,9 @@ from typing import NamedTuple
 from coordinator.features.monitoring.expression import parse
 from coordinator.features.scaling.autoscaling.autoscaler import Observation
 from coordinator.features.scaling.autoscaling.limits import Fleet
-from coordinator.features.scaling.autoscaling.replay.policies import Policy
-from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
+from coordinator.features.scaling.autoscaling.simulation.policies import Policy
+from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
 STEP_S = 5.0
@@ -68,7 +68,7 @@ class Outcome:
     points: Sequence[Point]
 
 
-def replay(
+def simulate_policy(
     trace: Trace,
     policy: Policy,
     settings: PoolScalingSettings,
@@ -149,7 +149,7 @@ def _sla_share(arrived: Sequence[float], started: Sequence[float], sla_steps: fl
 
 
 def missing_metrics(rule: ScalingRule) -> list[str]:
-    """Return the metrics that a rule uses and the replay does not model."""
+    """Return the metrics that a rule uses and the simulation does not model."""
     modelled = _metrics(Workload(), ready=1, load=0, busy=0, backlog=0)
     return [name for name in parse(rule.when, "pool").metrics if name not in modelled]
 

@@ -1,1 +1,0 @@
-"""What-if replay: run scaling policies on a recorded load, in virtual time."""

@@ -1,0 +1,1 @@
+"""Simulate scaling policies on a recorded load, in virtual time."""
