@@ -40,7 +40,7 @@ from coordinator.common.discovery.telemetry import ConsulCollector, with_consul_
 from coordinator.common.model import NEVER_MS, Clock, SystemClock, WallMs
 from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.rpc.workers import LocalWorker
+from coordinator.common.rpc.workers import InProcessWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.endpoints import local_address, worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
@@ -242,7 +242,7 @@ class WorkerAgent:
                 self._cluster,
                 self._cluster_clock,
                 lambda: self._metrics,
-                credentials.loaded.leaf.terms if credentials else None,
+                credentials.loaded.leaf.constraints if credentials else None,
                 self._confinement,
             )
             stack.push_async_callback(self._executor.close)
@@ -262,7 +262,7 @@ class WorkerAgent:
         grpc_bound = await self._server.start(self._endpoints.get("peer"))
         self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         if not self._settings.stateless:
-            self._cluster.worker_connections.local = LocalWorker(self.grpc_address, self._state.ask)
+            self._cluster.worker_connections.local = InProcessWorker(self.grpc_address, self._state.ask)
             self._links.set_own(self.grpc_address, self._server.links)
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)

@@ -113,7 +113,7 @@ def main(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
         )
         logs.configure(config.logging, worker_id)
-        settings = _with_certified_terms(config, settings)
+        settings = _with_certified_constraints(config, settings)
         raise_open_file_limit()
         load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
         source = Path(config.data_directory).with_name("join.json") if join else config_path
@@ -135,18 +135,18 @@ def _join(addresses: str, token: str, worker_id: str, directory: Path | None) ->
     return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
 
 
-def _with_certified_terms(config: ClusterConfig, settings: WorkerSettings) -> WorkerSettings:
-    """Apply the terms in the worker's certificate. Raises Forbidden if its settings contradict them."""
+def _with_certified_constraints(config: ClusterConfig, settings: WorkerSettings) -> WorkerSettings:
+    """Apply the constraints in the worker's certificate. Raises Forbidden if its settings contradict them."""
     from coordinator.common.tls.certificates import Role
+    from coordinator.common.tls.constraints import adopt_constraints, allows_gateway
     from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
-    from coordinator.common.tls.terms import adopt_terms, allows_gateway
 
     if config.security.mode == PLAINTEXT or not (credentials := daemon_credentials(config, Role.WORKER, settings.id)):
         return settings
-    if (terms := credentials.loaded.leaf.terms) is not None:
-        if settings.app and settings.gateway_address and not allows_gateway(terms):
+    if (constraints := credentials.loaded.leaf.constraints) is not None:
+        if settings.app and settings.gateway_address and not allows_gateway(constraints):
             _log.info("this instance serves no HTTP gateway; for one, get a join token or certificate with --gateway")
-        return adopt_terms(settings, terms)
+        return adopt_constraints(settings, constraints)
     if settings.stateless:
         _log.warning("this stateless worker's certificate can reach all user state; issue one with --role instance")
     return settings

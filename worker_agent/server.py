@@ -40,7 +40,7 @@ from coordinator.api.v1 import (
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
-from coordinator.common.runtime.endpoints import Endpoint
+from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.common.tls.credentials import Credentials, add_port
@@ -130,7 +130,7 @@ class WorkerServer:
         """The number of open calls and streams."""
         return self._calls.count + len(self.links.calls)
 
-    async def start(self, peer: Endpoint | None) -> str:
+    async def start(self, peer: WorkerPort | None) -> str:
         """Start listening, also on the peer port if there is one, and return the bound gRPC address.
 
         Raises InvalidRequest if the address is malformed, and CoordinatorError if it cannot be bound.

@@ -42,7 +42,7 @@ class AccessPolicy(Record, proto="access.AccessPolicy"):
     members: Sequence[str] = field(default_factory=list)
     """The workers that have registered or enrolled, and have not left."""
     enrolled_keys: Mapping[str, builtins.bytes] = field(default_factory=dict)
-    """A hash of the key and terms of workers that joined with a token, by id."""
+    """A hash of the key and constraints of workers that joined with a token, by id."""
     trust_bundle: builtins.bytes = b""
     """See TrustBundle."""
     weights: Mapping[str, float] = field(default_factory=dict)
@@ -1327,7 +1327,7 @@ class ListJobsResponse(Record, proto="cron.ListJobsResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class WorkerTerms(Record, proto="enrolment_types.WorkerTerms"):
+class WorkerConstraints(Record, proto="enrolment_types.WorkerConstraints"):
     """The settings that a worker may not choose. In a token, unset ones come from the masters' configuration."""
 
     holds_shards: bool = False
@@ -1360,7 +1360,7 @@ class JoinTokenRecord(Record, proto="enrolment_types.JoinTokenRecord"):
     """How many more workers it admits."""
     expires_unix_ms: int = 0
     """It is rejected from this time on."""
-    terms: WorkerTerms = field(default_factory=WorkerTerms._absent)
+    constraints: WorkerConstraints = field(default_factory=WorkerConstraints._absent)
     """What it admits a worker as."""
     admits_master: bool = False
     """Whether the worker that it admits may fetch the CA's key, to start a master."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.console.formatting import NOTHING
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
@@ -30,7 +30,7 @@ from coordinator.common.tls.certificates import (
     issue,
 )
 from coordinator.features.auth.access.cli.commands import CERTS_COMMANDS
-from coordinator.features.auth.enrolment.cli.options import terms_options
+from coordinator.features.auth.enrolment.cli.options import constraints_options
 
 DIRECTORY_NAME = "certificates"
 DAYS_MAX = 3_650
@@ -119,7 +119,7 @@ def init(session: Session, directory: Path | None, name: str | None) -> None:
     type=click.Path(file_okay=False, path_type=Path),
     help="Write the certificate, its key and the CA certificate to this directory instead.",
 )
-@terms_options
+@constraints_options
 @pass_session
 def issue_command(
     session: Session, /, directory: Path | None, role: str, identifier: str, days: int, to: Path | None, **fixed: Any
@@ -140,12 +140,12 @@ def issue_command(
     """
     place = _directory(session, directory)
     identity = Identity(ca_cluster(place), Role(role), identifier)
-    terms = WorkerTerms(**fixed) if any(fixed.values()) else None
-    if terms is not None and identity.role not in WORKER_ROLES:
+    constraints = WorkerConstraints(**fixed) if any(fixed.values()) else None
+    if constraints is not None and identity.role not in WORKER_ROLES:
         raise click.UsageError(
             "--pool, --label, --weight, --zone, --dedicated and --gateway need --role instance or worker"
         )
-    files = issue(place, identity, _now(), days, to, terms=terms)
+    files = issue(place, identity, _now(), days, to, constraints=constraints)
     info = describe(files.certificate)
     session.show(
         {

@@ -245,7 +245,7 @@ def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
         tempfile.TemporaryDirectory(prefix="coordinator-check-") as scratch,
         LocalCluster(directory or Path(scratch), change=check.configure) as cluster,
     ):
-        run = check.Check(cluster, keys)
+        run = check.EndToEndCheck(cluster, keys)
         for title, step in check.STEPS.items():
             step_started_s = time.monotonic()
             try:

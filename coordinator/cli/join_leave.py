@@ -27,8 +27,8 @@ from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.model.errors import Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
-from coordinator.common.tls.terms import require_term
 from coordinator.dev.app import inspect_app
 from coordinator.dev.consul_agent import consul_get
 from coordinator.dev.daemons import last_line
@@ -97,7 +97,7 @@ def join(
         cluster, source = _enrol(session, worker, masters, token), worker.config
         for name in ("stateless", "zone", "weight"):
             if options[name] is not None:
-                require_term(node, name, options[name], getattr(worker_settings(cluster, node), name))
+                require_value(node, name, options[name], getattr(worker_settings(cluster, node), name))
     else:
         # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
         is_implicit = not session.config_path and session.find_config() in (None, quickstart_config())

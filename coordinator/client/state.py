@@ -20,7 +20,7 @@ from coordinator.common.model.logs import LogPage, check_count, holds_value
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.common.rpc.state.batch import Batch
+from coordinator.common.rpc.state.batch import OperationBatch
 from coordinator.common.rpc.state.types import (
     Append,
     Delete,
@@ -473,7 +473,7 @@ class AsyncStateClient(Namespace):
         if messages:
             time_s = self._timeout_s(timeout_s)
             clock = self._calls.clock(time_s)
-            results = iter(await Batch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
+            results = iter(await OperationBatch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
         return [one if isinstance(one, CoordinatorError) else await self._loaded(one, next(results)) for one in encoded]
 
     async def _stored(self, one: state_pb2.Operation | CoordinatorError) -> state_pb2.Operation | CoordinatorError:

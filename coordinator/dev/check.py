@@ -60,7 +60,7 @@ def changed_settings(config: ClusterConfig) -> str:
     )
 
 
-class Check:
+class EndToEndCheck:
     """The steps of the check, for a cluster that has not been started. `keys` are the user ids to locate."""
 
     def __init__(self, cluster: LocalCluster, keys: Sequence[str]) -> None:
@@ -313,19 +313,19 @@ class Check:
         return [location for batch in batches for location in self._client.shards.locate(batch).locations]
 
 
-STEPS: dict[str, Callable[[Check], str]] = {
-    "a leader is elected": Check.elect_leader,
-    "every shard has two replicas": Check.assign_shards,
-    "every key maps to its shard": Check.locate_keys,
-    "every job has an owner and two backups": Check.assign_jobs,
-    "a job due every second runs once a second": Check.run_job,
-    "tasks begin to wait for approval": Check.begin_waits,
-    "kill -9 of the leader: no launch is missed or repeated": Check.kill_leader,
-    "kill -9 of a worker: the others take over": Check.kill_worker,
-    "a fourth worker receives its share": Check.add_worker,
-    "a worker leaves: every shard keeps two replicas": Check.drain_worker,
-    "kill -9 of a worker and the leader: conversations continue": Check.hold_conversations,
-    "the waiting tasks have survived, and continue": Check.end_waits,
+STEPS: dict[str, Callable[[EndToEndCheck], str]] = {
+    "a leader is elected": EndToEndCheck.elect_leader,
+    "every shard has two replicas": EndToEndCheck.assign_shards,
+    "every key maps to its shard": EndToEndCheck.locate_keys,
+    "every job has an owner and two backups": EndToEndCheck.assign_jobs,
+    "a job due every second runs once a second": EndToEndCheck.run_job,
+    "tasks begin to wait for approval": EndToEndCheck.begin_waits,
+    "kill -9 of the leader: no launch is missed or repeated": EndToEndCheck.kill_leader,
+    "kill -9 of a worker: the others take over": EndToEndCheck.kill_worker,
+    "a fourth worker receives its share": EndToEndCheck.add_worker,
+    "a worker leaves: every shard keeps two replicas": EndToEndCheck.drain_worker,
+    "kill -9 of a worker and the leader: conversations continue": EndToEndCheck.hold_conversations,
+    "the waiting tasks have survived, and continue": EndToEndCheck.end_waits,
 }
 
 

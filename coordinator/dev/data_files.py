@@ -1,4 +1,4 @@
-"""Notice edits of the prompts and other files that an app reads while it starts.
+"""Detect changes to the prompts and other files that an app reads while it starts.
 
 A handler process connects before it opens such a file, sends the token and the line `[path, is_write]`, and waits until
 the connection closes. So no edit falls between a read and its watch, and no write of the app is taken for an edit.

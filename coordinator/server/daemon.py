@@ -76,7 +76,7 @@ SERVICES = (
 _log = logging.getLogger(__name__)
 
 
-class Master:
+class MasterDaemon:
     """One master, running on the current event loop."""
 
     def __init__(self, config: ClusterConfig, self_id: str, clock: Clock | None = None) -> None:

@@ -28,7 +28,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 
 if TYPE_CHECKING:
-    from coordinator.server.daemon import Master
+    from coordinator.server.daemon import MasterDaemon
 
 GC_THRESHOLD_0 = 5_000
 """Generation 0 threshold. A collection takes up to 10 ms on a slow host. It cannot be disabled, because half of the
@@ -90,11 +90,11 @@ async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], 
     """Run the master until a signal or a fatal error."""
     reloader = Reloader(load_config)
     # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
-    from coordinator.server.daemon import Master
+    from coordinator.server.daemon import MasterDaemon
 
     stop_requested = asyncio.Event()
     on_stop_signal(lambda _: stop_requested.set())
-    master = Master(config, master_id)
+    master = MasterDaemon(config, master_id)
     await master.start()
     _shorten_collections()
     collecting = asyncio.create_task(_collect_all(master))
@@ -127,7 +127,7 @@ def _shorten_collections() -> None:
     gc.set_threshold(GC_THRESHOLD_0, GC_THRESHOLD_1, NEVER)
 
 
-async def _collect_all(master: Master) -> None:
+async def _collect_all(master: MasterDaemon) -> None:
     """Run a full collection periodically, unless this master is the leader."""
     while True:
         await asyncio.sleep(COLLECT_ALL_S)

@@ -26,7 +26,7 @@ WAIT_S = 4.0
 QUERIES_MAX = 256
 
 
-class Reading(NamedTuple):
+class CachedRead(NamedTuple):
     """The latest result of a query. With an `error`, the value is stale or None."""
 
     value: Any = None
@@ -36,7 +36,7 @@ class Reading(NamedTuple):
 
 @dataclass(slots=True)
 class _Query:
-    reading: Reading = Reading()  # noqa: RUF009  # Immutable.
+    reading: CachedRead = CachedRead()  # noqa: RUF009  # Immutable.
     started_s: float = -math.inf
     read_s: float = -math.inf
     """When the call that produced the reading started."""
@@ -56,7 +56,9 @@ class ReadCache:
         self._queries: LRUCache[Hashable, _Query] = LRUCache(QUERIES_MAX)
         self._tasks = BackgroundTasks()
 
-    async def read(self, key: Hashable, fetch: Callable[[], Awaitable[Any]], interval_s: float = REFRESH_S) -> Reading:
+    async def read(
+        self, key: Hashable, fetch: Callable[[], Awaitable[Any]], interval_s: float = REFRESH_S
+    ) -> CachedRead:
         """Return a recent result at once and refresh it in the background. Otherwise wait up to WAIT_S for one."""
         query, now_s = self._queries.setdefault(key, _Query()), self._clock.monotonic()
         if query.reading.error:
@@ -80,9 +82,9 @@ class ReadCache:
 
     async def _refresh(self, query: _Query, fetch: Callable[[], Awaitable[Any]]) -> None:
         try:
-            query.reading = Reading(await fetch(), self._clock.wall_ms())
+            query.reading = CachedRead(await fetch(), self._clock.wall_ms())
         except CoordinatorError as error:
-            query.reading = query.reading._replace(error=error) if is_outage(error) else Reading(error=error)
+            query.reading = query.reading._replace(error=error) if is_outage(error) else CachedRead(error=error)
         finally:
             query.task = None
         query.read_s = query.started_s

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.ui.cache import REFRESH_S, ReadCache, Reading
+from coordinator.ui.cache import REFRESH_S, CachedRead, ReadCache
 from coordinator.ui.security import User
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ class View:
     parameters: Mapping[str, str]
     """From the path, and from the query or the form."""
     now_ms: int
-    failures: list[Reading] = field(default_factory=list)
+    failures: list[CachedRead] = field(default_factory=list)
 
     def text(self, name: str) -> str:
         """Return a parameter, or "" if it is missing."""
@@ -77,7 +77,7 @@ class Done(NamedTuple):
     location: str = ""
 
 
-class Page(NamedTuple):
+class PageRoute(NamedTuple):
     """A GET route. `method` is the most restricted gRPC method whose data it shows, as "Service/Method".
 
     A part that fewer roles may see is read with `View.read_as`.

@@ -42,12 +42,12 @@ from coordinator.ui.pages import (
     workers,
 )
 from coordinator.ui.rendering import create_environment, output_event
-from coordinator.ui.routing import Action, Done, Page, View
+from coordinator.ui.routing import Action, Done, PageRoute, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, SESSION_HEADER, STATUS, Sessions, check_source
 
 SECTIONS = [overview, workers, worker, tasks, task, residents, users, threads]
 SECTIONS += [latency, cron, scaling, quotas, usage, alerts, events]
-PAGES: list[Page] = [page for section in SECTIONS for page in section.PAGES]
+PAGES: list[PageRoute] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
 
 _HTTP_STATUS = {
@@ -141,7 +141,7 @@ class _Dashboard:
         user = await self._sessions.authorize(request, method)
         return View(self._cluster, self._cache, user, await _parameters(request), SystemClock().wall_ms())
 
-    async def _show(self, page: Page, request: web.Request) -> web.Response:
+    async def _show(self, page: PageRoute, request: web.Request) -> web.Response:
         if SESSION_HEADER not in request.headers:  # A navigation cannot send it. The script asks again.
             return self._render("loading.html")
         view = await self._view(request, page.method)

@@ -21,7 +21,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, time_of
 from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Entry, RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
 from tests.support.raft.machine import MACHINE, applied, command
 from tests.support.raft.network import InlineExecutor
@@ -62,9 +62,9 @@ def apply_all(state: State, entries: list[Entry]) -> State:
     return state
 
 
-def open_journal(directory: Path) -> Journal:
+def open_journal(directory: Path) -> RaftLog:
     """Open the journal with small segments, so that there are several."""
-    return Journal(directory, OWNER, SEGMENT_BYTES)
+    return RaftLog(directory, OWNER, SEGMENT_BYTES)
 
 
 @pytest.fixture(scope="module")

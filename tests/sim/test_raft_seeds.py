@@ -18,8 +18,8 @@ import pytest
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Elections
-from coordinator.core.raft.storage.journal import Journal
-from coordinator.core.raft.transport.link import Link
+from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.transport.link import PeerLink
 from coordinator.core.raft.transport.peers import PeerTransport
 from tests.sim.raft.disk import DiskFile
 from tests.sim.raft.world import run_seed
@@ -28,12 +28,12 @@ from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, run
 WATCHED: tuple[tuple[type, str], ...] = (
     (Consensus, "transfer"),
     (Elections, "handle_pre_vote"),
-    (Journal, "_truncate"),
-    (Journal, "clear"),
+    (RaftLog, "_truncate"),
+    (RaftLog, "clear"),
     (DiskFile, "lose_power"),
     (PeerTransport, "disconnected"),
     (PeerTransport, "_abandon"),
-    (Link, "reject"),
+    (PeerLink, "reject"),
     (RaftNode, "stop"),
     (RaftNode, "_fail"),
 )

@@ -33,8 +33,8 @@ class Hostile:
 
     def __init__(self, channel: grpc.Channel, pool: str) -> None:
         self._pool = pool
-        self._outbox = queue.SimpleQueue[InstanceFrame | None]()
-        self._frames = DispatchServiceStub(channel).Attach(iter(self._outbox.get, None), timeout=WAIT_S)
+        self._outgoing = queue.SimpleQueue[InstanceFrame | None]()
+        self._frames = DispatchServiceStub(channel).Attach(iter(self._outgoing.get, None), timeout=WAIT_S)
         self._messages = self._receive()
         self._assignments = self._requests = self.writes = self.attempt_id = 0
 
@@ -43,10 +43,10 @@ class Hostile:
             yield from frame.messages
 
     def close(self) -> None:
-        self._outbox.put(None)
+        self._outgoing.put(None)
 
     def send(self, **frame: Any) -> None:
-        self._outbox.put(InstanceFrame(**frame))
+        self._outgoing.put(InstanceFrame(**frame))
 
     def tell(self, **message: Any) -> None:
         self.send(messages=[{"attempt_id": self.attempt_id, **message}])

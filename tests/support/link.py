@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 from grpc import aio
 
 from coordinator.api.v1.link_pb2_grpc import add_LinkServiceServicer_to_server
-from coordinator.common.runtime.endpoints import Endpoint
+from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.handlers import generic_handlers_only
 from coordinator.common.tls.interceptor import AuthorizationInterceptor
 from worker_agent.link.server import LinkServer
@@ -23,7 +23,7 @@ async def peer_port(
     add(servicer, generic_handlers_only(None, services))
     add_LinkServiceServicer_to_server(links, server)
     await links.add(methods, services, AuthorizationInterceptor(None, AsyncMock()))
-    await links.start(Endpoint("127.0.0.1:0", "127.0.0.1:0"))
+    await links.start(WorkerPort("127.0.0.1:0", "127.0.0.1:0"))
     address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
     try:

@@ -287,4 +287,4 @@ async def _submit(
         TaskBlobs(ctx._runtime, user, False, since_ms), to_json(arguments), PAYLOAD_INLINE_BYTES_MAX
     )
     child = Submission(name, text, user, TASK_PRIORITY_UNSPECIFIED, 0, 0, 0, digest([name, user]), {}, since_ms, True)
-    await ctx._outbox.submit(replace(child, **options))
+    await ctx._submitter.submit(replace(child, **options))

@@ -26,7 +26,7 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.pacing import count_items
+from coordinator.features.tasks.json_budget import count_items
 from worker_agent.errors import NeedsOwnProcess, Throttled
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.requests import Invocation

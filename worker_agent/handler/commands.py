@@ -45,7 +45,7 @@ class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class CodeSnapshot:
     """One version of an app's code. See pinning.py."""
 
     version: str
@@ -57,7 +57,7 @@ class Snapshot:
     """Opaque to the worker, which must not parse what application code has written."""
 
 
-class TakeSnapshot(Request[Snapshot]):
+class TakeSnapshot(Request[CodeSnapshot]):
     """Return the code that the process runs."""
 
 

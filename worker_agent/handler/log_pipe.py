@@ -22,7 +22,7 @@ _RECORD_BYTES_MAX = 8 * LINE_CHARS_MAX
 """JSON needs at most six bytes for a character."""
 
 
-class LogRecord(NamedTuple):
+class PipedLine(NamedTuple):
     """A line of the attempt with this `Run.number`. A `text` of None follows its last line."""
 
     number: int
@@ -30,7 +30,7 @@ class LogRecord(NamedTuple):
     text: str | None
 
 
-_parse = TypeAdapter(LogRecord).validate_json
+_parse = TypeAdapter(PipedLine).validate_json
 
 
 class LogWriter:
@@ -62,7 +62,7 @@ class LogReader:
     def __init__(self) -> None:
         self._unfinished = b""
 
-    def feed(self, data: bytes) -> tuple[list[LogRecord], bytes]:
+    def feed(self, data: bytes) -> tuple[list[PipedLine], bytes]:
         """Return the records that this data completes, and the other output."""
         first, *marked = (self._unfinished + data).split(_MARK)
         last = marked[-1] if marked else first

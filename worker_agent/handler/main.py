@@ -72,7 +72,7 @@ from worker_agent.handler.preload import Preload
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.handler.webhooks import serve_webhook
 from worker_agent.runtime import metrics
-from worker_agent.runtime.channel import ENDPOINT_VARIABLE, Channel
+from worker_agent.runtime.channel import ENDPOINT_VARIABLE, RuntimeChannel
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
@@ -97,7 +97,7 @@ _invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=No
 class _RemoteRuntime(NamedTuple):
     """Forwards a handler's requests to the executor's `Attempt`."""
 
-    channel: Channel
+    channel: RuntimeChannel
     number: int
 
     def call(self, request: Request[R]) -> asyncio.Future[R]:
@@ -118,7 +118,7 @@ class _Service:
         data_files: DataFileReporter,
         logs: LogWriter,
     ) -> None:
-        self.channel = Channel(Command, self._dispatch)
+        self.channel = RuntimeChannel(Command, self._dispatch)
         self._app = app
         self._code = code
         self._data_files = data_files

@@ -1,7 +1,7 @@
 """Make all handler processes of an instance run the same code, whatever happens to the files.
 
 The first process remembers the app's modules as it imports them, and then reads those that it could import later. The
-worker keeps that `Snapshot` and gives it to every later process, which imports from it. `__file__` stays the real path.
+worker keeps that `CodeSnapshot` for every later process, which imports from it. `__file__` stays the real path.
 
 The app's code is its top-level package, and every other module that is not installed. Libraries, compiled extensions
 and data files come from the disk.
@@ -25,7 +25,7 @@ from types import CodeType, ModuleType
 
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
-from worker_agent.handler.commands import Snapshot
+from worker_agent.handler.commands import CodeSnapshot
 from worker_agent.handler.loader import add_app_directory
 
 _LOADERS = (
@@ -39,7 +39,7 @@ class PinnedCode:
     """Controls this process's imports. Create it before the app's import, and call `seal` after that."""
 
     def __init__(self, target: str, content: bytes) -> None:
-        """Import from a `Snapshot.content`, or from the disk if that is empty."""
+        """Import from a `CodeSnapshot.content`, or from the disk if that is empty."""
         self._module = target.partition(":")[0]
         self.files: dict[str, bytes] = {}
         self.directories: set[str] = set()
@@ -61,7 +61,7 @@ class PinnedCode:
         machinery.SourceFileLoader.get_code = get_code  # type: ignore[method-assign, assignment]
 
     def adopt(self, content: bytes) -> None:
-        """Import from a `Snapshot.content` from now on."""
+        """Import from a `CodeSnapshot.content` from now on."""
         fields = marshal.loads(zstd.decompress(base64.b64decode(content)))
         sys.path[:], self._roots, self._sealed_unix_ns, self.files = fields
         self._pin_directories()
@@ -83,12 +83,12 @@ class PinnedCode:
         self._roots, self.files = roots, tree | self.files
         self._pin_directories()
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> CodeSnapshot:
         """Return the sealed code."""
         packed = marshal.dumps((self._import_path, self._roots, self._sealed_unix_ns, self.files))
         content = base64.b64encode(zstd.compress(packed, 1)).decode()
         main = getattr(sys.modules.get(self._module), "__file__", None) or ""
-        return Snapshot(version_of(self.files, self._roots), self._roots, main, content)
+        return CodeSnapshot(version_of(self.files, self._roots), self._roots, main, content)
 
     def is_newer(self, path: str) -> bool:
         """Return whether a module that is not pinned has been added or changed since the snapshot."""

@@ -17,14 +17,14 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
-from worker_agent.runtime.batching import Batcher
+from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.metering import cutoffs
-from worker_agent.runtime.metering.attribution import Owner, owned_by
+from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.outages import find_outage
@@ -64,9 +64,9 @@ class Runner:
         self._replay_type = replay_type
         self._resources = Resources(settings)
         self._batchers = {
-            name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s, bool(handler.context_parameter))
-            for name, handler in app.handlers.items()
-            if handler.batch_size
+            name: TaskBatcher(each.function, each.batch_size, each.batch_wait_s, bool(each.context_parameter))
+            for name, each in app.handlers.items()
+            if each.batch_size
         }
         self._decoder = ArgumentDecoder()
         self._inboxes: WeakValueDictionary[tuple[str, int], Inbox] = WeakValueDictionary()
@@ -144,7 +144,7 @@ class Runner:
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
-        owner = Owner(self._refuses_unattributed, context, meter, package)
+        owner = ChargedAttempt(self._refuses_unattributed, context, meter, package)
         with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume:
                 await replay.load()
@@ -228,7 +228,7 @@ class Runner:
             return describe_error(error)
 
     async def _invoke_for_nobody(self, function: Callable[[], object]) -> object:
-        with owned_by(Owner(self._refuses_unattributed)):
+        with owned_by(ChargedAttempt(self._refuses_unattributed)):
             try:
                 return await invoke(function)
             except Exception as error:

@@ -20,7 +20,7 @@ from coordinator.api.v1 import link_pb2, link_pb2_grpc
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.runtime.endpoints import Endpoint
+from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.common.runtime.sockets import accept_forever, disconnect, listen
 from coordinator.common.tls import audit
@@ -183,7 +183,7 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
         for method in methods:
             self.handlers[method] = await interceptor.intercept_service(find, cast(Any, _Details(method)))
 
-    async def start(self, endpoint: Endpoint) -> None:
+    async def start(self, endpoint: WorkerPort) -> None:
         """Start listening. Raises CoordinatorError if the address cannot be bound."""
         host, port = split_address(endpoint.bind)
         try:

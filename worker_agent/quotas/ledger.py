@@ -38,7 +38,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
-from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
+from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject
 from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.quotas.account import DAY_MS, Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
@@ -77,7 +77,7 @@ def account_key(subject: Subject) -> str:
     return f"{ACCOUNTS}{subject.scope}/{subject.name}"
 
 
-def read_account(policy: Policy, key: str, row: bytes | None) -> Account:
+def read_account(policy: QuotaRules, key: str, row: bytes | None) -> Account:
     """Decode an account's row."""
     subject = Subject(*key.removeprefix(ACCOUNTS).split("/", 1))
     return Account(subject, policy.limits(subject), row)
@@ -94,7 +94,7 @@ class Ledger:
         """Day and amount by resource and user. These pairs only grow, so keeping the largest is exact."""
         self._top_floor = dict.fromkeys(TOP, (0, 0.0))
         self._scanned_at_ms = 0
-        self._policy, self._now_ms = Policy(), 0
+        self._policy, self._now_ms = QuotaRules(), 0
         self._needed: list[Subject] = []
         self._expired: list[str] = []
         self._accounts: dict[Subject, Account] = {}
@@ -116,7 +116,7 @@ class Ledger:
                 self._top[resource][key.removeprefix(prefix)] = int(day), float(amount)
 
     def begin(
-        self, policy: Policy, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
+        self, policy: QuotaRules, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
     ) -> list[str]:
         """Start a turn, and return the keys of the rows that it needs."""
         self._policy, self._now_ms, self._expired, self.history = policy, now_ms, [], Changes()

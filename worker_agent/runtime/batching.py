@@ -11,7 +11,7 @@ from typing import Any
 from worker_agent.errors import NeedsOwnProcess, PermanentError, Throttled, current_throttles
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.logs import AttemptLog, current_logs
-from worker_agent.runtime.metering.attribution import Owner, current_owner, owned_by
+from worker_agent.runtime.metering.attribution import ChargedAttempt, current_owner, owned_by
 
 
 @dataclass(eq=False)
@@ -29,7 +29,7 @@ class _Batch:
     call: asyncio.Task[dict[_Item, Any]] = field(init=False)
 
 
-class Batcher:
+class TaskBatcher:
     """Calls a function whose parameters and result are lists with one item per task."""
 
     def __init__(self, function: Callable[..., Any], size: int, wait_s: float, takes_context: bool = False) -> None:
@@ -106,7 +106,7 @@ class Batcher:
     async def _invoke(self, items: list[_Item]) -> dict[_Item, Any]:
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
-        with owned_by(Owner(current_owner.get().refuses_unattributed)):
+        with owned_by(ChargedAttempt(current_owner.get().refuses_unattributed)):
             results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")

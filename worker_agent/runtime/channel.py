@@ -28,7 +28,7 @@ from worker_agent.runtime.requests import R, Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """Holds "PORT:TOKEN". The handler process connects on loopback, which works on every platform, and sends the token.
-The first frame that it receives is a `Snapshot.content`, and tells it to import the app."""
+The first frame that it receives is a `CodeSnapshot.content`, and tells it to import the app."""
 FRAME_BYTES_MAX = 64 << 20
 
 CALL, NOTE, RETURN, RAISE, INTERRUPT = range(5)
@@ -69,7 +69,7 @@ class ChannelClosed(Exception):
     """The other process has exited or closed the connection."""
 
 
-class Channel(FrameProtocol):
+class RuntimeChannel(FrameProtocol):
     """One end of the connection. Calls are served in the order of their arrival.
 
     Args:

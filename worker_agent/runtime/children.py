@@ -25,7 +25,7 @@ def changed_rates(schedules: Mapping[str, str | None]) -> dict[str, float]:
     return {name: runs_per_minute(bytes.fromhex(text or "")) for name, text in schedules.items()}
 
 
-class Outbox:
+class ChildSubmitter:
     """One attempt's schedule changes and children."""
 
     def __init__(self, user: str, runtime: Runtime, replay: Replay) -> None:

@@ -44,7 +44,7 @@ CONTROL_NAME = "control"
 _log = logging.getLogger(__name__)
 
 
-class Account(Protocol):
+class Payer(Protocol):
     """Whoever pays for a sandbox."""
 
     user: str
@@ -60,7 +60,7 @@ class Sandbox:
     """One sandbox. Call `start`, and then `stop` even if that has failed."""
 
     def __init__(
-        self, bubblewrap: Bubblewrap, cgroups: Cgroups | None, memory_bytes_max: int, account: Account, name: str = ""
+        self, bubblewrap: Bubblewrap, cgroups: Cgroups | None, memory_bytes_max: int, account: Payer, name: str = ""
     ) -> None:
         """Take the `name` of a resident, which does not share its limits with its user's other sandboxes."""
         self.memory_bytes = 0

@@ -21,7 +21,7 @@ from cachetools import TTLCache
 
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.hosts import Address
-from worker_agent.sandbox.policy import Policy, is_public, parse_address
+from worker_agent.sandbox.policy import EgressPolicy, is_public, parse_address
 
 CONNECT_TIMEOUT_S = 10.0
 """For each address of a host."""
@@ -41,7 +41,7 @@ class HostRefused(Exception):
 class Network:
     """The network as one sandbox, or the browsers of one pool, see it."""
 
-    def __init__(self, section: Literal["sandbox", "browser"], policy: Policy, *, is_probe: bool = False) -> None:
+    def __init__(self, section: Literal["sandbox", "browser"], policy: EgressPolicy, *, is_probe: bool = False) -> None:
         """Read the upstream proxy from the environment. Raises ConfigError. A probe's refusals are not logged."""
         self._section = section
         self._policy = policy

@@ -37,7 +37,7 @@ def is_public(address: Address, own: Collection[Address]) -> bool:
     return address.is_global and (address.version == 4 or address in _GLOBAL_UNICAST)
 
 
-class Policy:
+class EgressPolicy:
     """Permits public addresses and the `allowed` hosts, except for the `blocked` domains.
 
     With `only`, a host must also be one of those. Its networks match addresses, but no names.

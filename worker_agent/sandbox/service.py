@@ -14,9 +14,9 @@ from coordinator.common.runtime.threads import in_thread
 from worker_agent.sandbox.bubblewrap import Bubblewrap, StartError
 from worker_agent.sandbox.cgroups import Cgroups
 from worker_agent.sandbox.client import SandboxClient
-from worker_agent.sandbox.host import Account, Sandbox
+from worker_agent.sandbox.host import Payer, Sandbox
 from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import Policy
+from worker_agent.sandbox.policy import EgressPolicy
 
 _PROBE = r"""
 import _socket, os, sys
@@ -50,16 +50,16 @@ for path in sys.argv[1:]:
 
 
 class Unmetered:
-    """An `Account` without rates or a log."""
+    """An `Payer` without rates or a log."""
 
     user = ""
 
     def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
-        """See `Account`."""
+        """See `Payer`."""
         return False
 
     def log(self, text: str) -> None:
-        """See `Account`."""
+        """See `Payer`."""
         sys.stderr.write(f"{text}\n")
 
 
@@ -101,7 +101,7 @@ class Sandboxes:
             if self._problem is None and self._settings.enabled:
                 self._problem = await self._try() if sys.platform == "linux" else "the sandbox needs Linux"
 
-    async def create(self, account: Account, resident: str = "", memory_mb: int = 0) -> tuple[Sandbox, dict[str, str]]:
+    async def create(self, account: Payer, resident: str = "", memory_mb: int = 0) -> tuple[Sandbox, dict[str, str]]:
         """Return a sandbox to start, and its programs' environment. A resident has `memory_mb`. Raises ConfigError."""
         await self.probe()
         if self._problem:
@@ -109,7 +109,7 @@ class Sandboxes:
             raise ConfigError([f"cannot run a program in the workspace, because {self._problem}; fix that, {advice}"])
         return self._create(account, resident, memory_mb)
 
-    def _create(self, account: Account, resident: str = "", memory_mb: int = 0) -> tuple[Sandbox, dict[str, str]]:
+    def _create(self, account: Payer, resident: str = "", memory_mb: int = 0) -> tuple[Sandbox, dict[str, str]]:
         memory_bytes = memory_mb << 20 or self._settings.memory_bytes_max
         sandbox = Sandbox(self._bubblewrap, self._cgroups, memory_bytes, account, resident)
         return sandbox, self._bubblewrap.environment()
@@ -125,7 +125,7 @@ class Sandboxes:
                     await sandbox.start(workspace, parent, bytes_max=1 << 20, files_max=100)
                     return environment
 
-                client = SandboxClient(Network("sandbox", Policy((), only=()), is_probe=True))
+                client = SandboxClient(Network("sandbox", EgressPolicy((), only=()), is_probe=True))
                 try:
                     await client.connect(workspace, start)
                     command = [sys.executable, "-I", "-S", "-c", _PROBE, *self._bubblewrap.secrets]

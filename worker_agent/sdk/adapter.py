@@ -17,7 +17,7 @@ from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.replay.calls import acts_for_handler
-from worker_agent.runtime.replay.identity import Identity, digest
+from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.journal import Role
 from worker_agent.runtime.requests import Append, Changes, JournalEntry, ReadKeys, ReadLog, ReadState
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
@@ -100,7 +100,7 @@ class Adapter:
         ctx, logs = self.ctx, appends and (lambda result: _encode(appends(result)))
         if isinstance(name, Step):
             body, name = partial(run_step, self._replay, name, body), name.name
-        identity = Identity(name, digest([name, place]), role=_ROLES[role])
+        identity = CallIdentity(name, digest([name, place]), role=_ROLES[role])
         is_tool = role == "tool"
         async with ctx._inbox.uninterrupted() if is_tool else nullcontext(), ctx._inbox.step(is_tool or bool(appends)):
             return await self._replay.step(

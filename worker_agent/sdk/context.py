@@ -45,11 +45,11 @@ from coordinator.features.tasks.waits import (
 )
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.children import Outbox
+from worker_agent.runtime.children import ChildSubmitter
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import Identity, digest, identify
+from worker_agent.runtime.replay.identity import CallIdentity, digest, identify
 from worker_agent.runtime.replay.inbox import Inbox, PendingMessage
 from worker_agent.runtime.replay.journal import PART
 from worker_agent.runtime.replay.waits import WaitEnd
@@ -192,8 +192,8 @@ class Context(_TaskInfo):
         return Quota(self._runtime, self._replay)
 
     @cached_property
-    def _outbox(self) -> Outbox:
-        return Outbox(self.user, self._runtime, self._replay)
+    def _submitter(self) -> ChildSubmitter:
+        return ChildSubmitter(self.user, self._runtime, self._replay)
 
     @property
     def blocking(self) -> BlockingContext:
@@ -259,10 +259,10 @@ class Context(_TaskInfo):
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
-        from worker_agent.runtime.llm.endpoint import Endpoint
+        from worker_agent.runtime.llm.endpoint import ModelEndpoint
         from worker_agent.sdk.llm import Llm
 
-        return Llm(self, self._replay, self._meter, self._resources.get(Endpoint), self._message)
+        return Llm(self, self._replay, self._meter, self._resources.get(ModelEndpoint), self._message)
 
     @overload
     async def step(
@@ -345,7 +345,7 @@ class Context(_TaskInfo):
             return function()
 
         check_name(name)
-        identity = Identity(name, digest([name, kind.__name__]), is_opaque=True, role="time")
+        identity = CallIdentity(name, digest([name, kind.__name__]), is_opaque=True, role="time")
         value: T = await self._replay.step(identity, draw, ResultType(decoder(kind)))
         return value
 
@@ -463,7 +463,7 @@ class Context(_TaskInfo):
             check_signal_name(name)
         for task_id in tasks:
             check_key(task_id, "task id")
-            await self._outbox.release(task_id)
+            await self._submitter.release(task_id)
         label, asked = (
             " ".join(["ctx.select", *sorted(set(signals))])[:200],
             UserApprovals(dict.fromkeys(signals, prompt)),
@@ -519,7 +519,7 @@ class Context(_TaskInfo):
 
         self._inbox.note_effect()
         inputs = digest([task_id, name, json.loads(text)])
-        identity = Identity(f"ctx.signal {name}", inputs)
+        identity = CallIdentity(f"ctx.signal {name}", inputs)
         await self._replay.step(identity, send, ResultType())
 
     async def emit(self, value: Any) -> None:
@@ -574,7 +574,7 @@ class Context(_TaskInfo):
         """
         function, name = name, task_name(name)
         if delay_s and not _is_awaited.get():
-            self._outbox.refuse_in_step("submits a delayed task")
+            self._submitter.refuse_in_step("submits a delayed task")
         user = self.user if user is None else user
         text = encode_arguments(function, dict(arguments or {}))
         check_key(name, "task name")
@@ -586,7 +586,7 @@ class Context(_TaskInfo):
 
             propagate.inject(trace_context)
         inputs = digest(["ctx.submit", name, user, json.loads(text)])
-        identity = Identity(ENTRY_PREFIX + str(name), inputs)
+        identity = CallIdentity(ENTRY_PREFIX + str(name), inputs)
         self._inbox.note_effect()
         asked_ms = None
         if user and user != self.user:
@@ -615,9 +615,9 @@ class Context(_TaskInfo):
             shares_deadline=_is_awaited.get() and not detached,
         )
         if submission.delay_s > 0 and not _is_awaited.get():
-            task_id = await self._outbox.delay(submission)
+            task_id = await self._submitter.delay(submission)
         else:
-            task_id = await self._outbox.submit(submission)
+            task_id = await self._submitter.submit(submission)
         self._children[task_id] = submission
         return task_id
 
@@ -648,7 +648,7 @@ class Context(_TaskInfo):
             await ctx.schedule("briefing", "brief", {"topic": "news"}, cron="0 9 * * *", timezone="Europe/Oslo")
             ```
         """
-        await self._outbox.schedule(name, define(task, arguments, **options))
+        await self._submitter.schedule(name, define(task, arguments, **options))
 
     async def unschedule(self, name: str) -> None:
         """Delete one of this user's schedules when this task commits. A missing one is not an error.
@@ -656,7 +656,7 @@ class Context(_TaskInfo):
         Args:
             name: The schedule's name.
         """
-        self._outbox.unschedule(name)
+        self._submitter.unschedule(name)
 
     async def enable_loop(self, task: TaskFunction | str, *, timezone: str = "") -> None:
         """Run a task for this user at the times of the cron job that fans it out, once this task commits.
@@ -673,7 +673,7 @@ class Context(_TaskInfo):
             InvalidRequest: As for `schedule`.
         """
         definition = define_loop(task, timezone)
-        await self._outbox.schedule(definition.task, definition)
+        await self._submitter.schedule(definition.task, definition)
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task's result without occupying a slot.
@@ -691,8 +691,8 @@ class Context(_TaskInfo):
         check_key(task_id, "task id")
         decode = result_decoder(task)
         submission = self._children.pop(task_id, None)
-        identity = Identity("ctx.result", digest(["ctx.result", task_id]))
-        await self._outbox.release(task_id)
+        identity = CallIdentity("ctx.result", digest(["ctx.result", task_id]))
+        await self._submitter.release(task_id)
 
         async def outcome() -> Any:
             stored, user = await self._replay.waits.wait_for_child(self._replay.work, task_id)
@@ -703,7 +703,7 @@ class Context(_TaskInfo):
                 with suppress(TaskNotFound):
                     return await outcome()
                 # A delayed child of another user may still be on its way.
-                await self._outbox.submit_again(task_id, submission)
+                await self._submitter.submit_again(task_id, submission)
             return await outcome()
 
         # The journal holds plain JSON, so a deployment may change a name into a function while the task waits.

@@ -19,7 +19,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.functions import Declaration, declare
-from coordinator.features.tasks.pacing import OverBudget, current_pace
+from coordinator.features.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.features.tasks.payloads import to_json
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
@@ -114,7 +114,7 @@ def _names_of(parameter: str, hint: Any) -> str | pydantic.AliasChoices:
 def _check_arguments(name: str, schema: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
     def restore() -> Any:
         text = to_json(arguments)
-        if current_pace.get() and not is_cheap(schema, text):  # A validator cannot be stopped once it runs.
+        if current_json_budget.get() and not is_cheap(schema, text):  # A validator cannot be stopped once it runs.
             raise OverBudget
         return decode(text)
 

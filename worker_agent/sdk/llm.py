@@ -20,17 +20,17 @@ from coordinator.features.tasks.model_calls import REPLY_STEP
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.defaults import default_effort, reply_tokens
-from worker_agent.runtime.llm.endpoint import Call, Endpoint
+from worker_agent.runtime.llm.endpoint import EndpointCall, ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
 from worker_agent.runtime.llm.formats import LIMIT_NAMES, describe
 from worker_agent.runtime.llm.messages import Message, Reply, as_response_items, trim_history
 from worker_agent.runtime.llm.proxy import BlockingProxy, Proxy
-from worker_agent.runtime.llm.reading import Reading
+from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import Identity, digest
+from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.requests import JournalEntry
 from worker_agent.runtime.values.payloads import ResultType, encode
 from worker_agent.sdk.cache import TTL_S_MAX, Cache
@@ -63,7 +63,9 @@ class TaskContext(Protocol):
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 
-    def __init__(self, context: TaskContext, replay: Replay, meter: Meter, endpoint: Endpoint, message: object) -> None:
+    def __init__(
+        self, context: TaskContext, replay: Replay, meter: Meter, endpoint: ModelEndpoint, message: object
+    ) -> None:
         self._message = message
         """The user's message, if the task is a turn of a thread."""
         self._open_calls: set[str] = set()
@@ -266,13 +268,13 @@ class Llm:
         if is_shown := stream and self._context.thread is not None:
             await self._show_results(asked.get("messages", asked.get("input")))
 
-        def new_reading() -> Reading:
-            return Reading(describe(api, endpoint.url, body, reply_tokens(endpoint.settings, body)))
+        def new_reading() -> PartialReply:
+            return PartialReply(describe(api, endpoint.url, body, reply_tokens(endpoint.settings, body)))
 
         async def request() -> dict[str, Any]:
             nonlocal was_sent
             await endpoint.prepare()
-            call = Call(api, body, reading := new_reading(), self._context.emit if stream else None)
+            call = EndpointCall(api, body, reading := new_reading(), self._context.emit if stream else None)
             call.emit_reasoning = self._emit_reasoning if is_shown else None
             async with endpoint.providers.call(self._meter, reading):
                 await (endpoint.complete if api == "completions" else endpoint.send)(call)
@@ -302,13 +304,15 @@ class Llm:
             return {**fields, "is_cached": not was_sent}
 
         # Without the defaults, so that a change of `[llm]` does not pause the tasks that are under way.
-        identity = Identity(REPLY_STEP, digest([REPLY_STEP, asked]), role="model")
+        identity = CallIdentity(REPLY_STEP, digest([REPLY_STEP, asked]), role="model")
         reply = Reply(**await self._step(identity, request_unless_cached if cache_ttl_s else request, is_shown))
         self._open_calls.update(each.id for each in _tool_calls(reply.tool_calls) if is_shown)
         reply.parsed = _parse(form, reply)
         return reply
 
-    async def _step(self, identity: Identity, function: Callable[[], Awaitable[dict[str, Any]]], is_shown: bool) -> Any:
+    async def _step(
+        self, identity: CallIdentity, function: Callable[[], Awaitable[dict[str, Any]]], is_shown: bool
+    ) -> Any:
         """Run a step. If it meets a rate limit, let the concurrent calls store their replies before the attempt ends.
 
         Otherwise a task that makes more calls at once than a limit admits would pay repeatedly and never finish.

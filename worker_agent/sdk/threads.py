@@ -22,7 +22,7 @@ from worker_agent.errors import StaleRead
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.metering.transcript import cut
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import Identity, digest
+from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.waits import WaitEnd
 from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime
@@ -100,7 +100,7 @@ async def write_entries(replay: Replay, name: str, place: object, entries: Seque
     async def nothing() -> None:
         pass
 
-    identity = Identity(name, digest([name, place]), role="bookkeeping")
+    identity = CallIdentity(name, digest([name, place]), role="bookkeeping")
     await replay.step(identity, nothing, ResultType(), events=lambda _: entries)
 
 
@@ -231,7 +231,7 @@ class Thread:
             return [thread_entry(self.id, type="assistant", text=text, attachments=stored)]
 
         self._inbox.note_effect()
-        identity = Identity("ctx.thread.say", digest(["ctx.thread.say", [self.id, text]]), role="bookkeeping")
+        identity = CallIdentity("ctx.thread.say", digest(["ctx.thread.say", [self.id, text]]), role="bookkeeping")
         await self._replay.step(identity, store, ResultType(), events=events)
 
     async def _store(self, file: File) -> dict[str, str]:

@@ -50,7 +50,7 @@ class Persist:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ApplyResult:
     """The result of applying a persisted assignment, and the next write, if any."""
 
     generation: int
@@ -137,7 +137,7 @@ class AssignmentTracker:
             return None
         return self._write(arrived)
 
-    def on_persisted(self) -> Outcome:
+    def on_persisted(self) -> ApplyResult:
         """Apply the assignment whose write has completed."""
         assert self._writing is not None, "on_persisted answers a Persist"
         assignment, self._writing = self._writing.assignment, None
@@ -148,7 +148,7 @@ class AssignmentTracker:
         if self._waiting is not None:
             waiting, self._waiting = self._waiting, None
             next_write = self._write(waiting)
-        return Outcome(
+        return ApplyResult(
             generation=assignment.generation,
             views=self.views,
             peers={peer.node_id: peer.grpc_address for peer in assignment.peers},

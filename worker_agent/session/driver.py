@@ -286,7 +286,7 @@ class SessionDriver:
                 write = self._assignments.on_assignment(assignment, cluster_id)
                 if write is not None:
                     self._tasks.spawn(self._persist(write), "persist assignments")
-            case interface.Launch(dispatch):
+            case interface.RunLaunch(dispatch):
                 launch = dispatch.launch
                 _log.debug(
                     "launch %s at %d dispatched", launch.job_id, launch.scheduled_at_unix_ms, extra=_cause(dispatch)

@@ -177,7 +177,7 @@ class Apply:
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
+class RunLaunch:
     """Run a committed launch."""
 
     dispatch: session_pb2.LaunchDispatch
@@ -235,7 +235,7 @@ Action = (
     | SendHeartbeat
     | CollectReports
     | Apply
-    | Launch
+    | RunLaunch
     | StopLaunch
     | SetClock
     | AbortRuns

@@ -60,11 +60,11 @@ from worker_agent.session.interface import (
     End,
     Event,
     FindMasters,
-    Launch,
     MastersFound,
     Phase,
     Received,
     ReportsReady,
+    RunLaunch,
     Send,
     SendHeartbeat,
     SessionTimeouts,
@@ -385,7 +385,7 @@ class WorkerSession:
             self._on_assignment(response.assignment)
         elif self._phase is Phase.OPEN and kind == "launch_dispatch":
             if self.has_lease(now):
-                self._actions.append(Launch(response.launch_dispatch))
+                self._actions.append(RunLaunch(response.launch_dispatch))
             else:
                 self._held_dispatches.append(response.launch_dispatch)
         elif kind is not None:
@@ -446,7 +446,7 @@ class WorkerSession:
         self._timeouts.clear()
         self._was_granted = True
         if self.has_lease(now):
-            self._actions.extend(Launch(dispatch) for dispatch in self._held_dispatches)
+            self._actions.extend(RunLaunch(dispatch) for dispatch in self._held_dispatches)
             self._held_dispatches = []
 
     def _on_assignment(self, assignment: session_pb2.Assignment) -> None:

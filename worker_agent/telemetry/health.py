@@ -60,7 +60,7 @@ class WorkerStatus:
     """Jobs whose latest launch on this worker did not succeed."""
     replicas_by_role: Mapping[ReplicaRole, int] = field(default_factory=dict)
     shards_by_state: Mapping[str, int] = field(default_factory=dict)
-    """Hosted shards, by `Shard.state`."""
+    """Hosted shards, by `LocalShard.state`."""
     launches_by_outcome: Mapping[str, int] = field(default_factory=dict)
     """Finished launches, by lower-case outcome."""
     handoffs: HandoffTimes = field(default_factory=HandoffTimes)

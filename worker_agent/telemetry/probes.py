@@ -11,7 +11,7 @@ import aiohttp
 
 from coordinator.common.config.addresses import split_address
 from coordinator.common.discovery.interface import LayerCheck
-from coordinator.features.tasks.balancing.health import Check, Verdict, layers
+from coordinator.features.tasks.balancing.health import LayerHealth, Verdict, layers
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
 WORKER_PATH = "/health/worker"
@@ -39,7 +39,7 @@ class HealthProbes:
     def __init__(self, settings: HealthSettings, application: Application, verdict: Callable[[], Verdict]) -> None:
         self._application = application
         self._verdict = verdict
-        self._checks = {layer.name: Check(layer) for layer in layers(settings)}
+        self._checks = {layer.name: LayerHealth(layer) for layer in layers(settings)}
         self._errors: Mapping[str, str] = {}
         self._published: Verdict | None = None
         self._has_started = asyncio.Event()

@@ -48,8 +48,8 @@ from worker_agent.tasks.owner import letters, queries, schedules
 from worker_agent.tasks.owner.attempts import Attempt
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
-from worker_agent.tasks.owner.machine import Context, Owner
-from worker_agent.tasks.owner.node import Node
+from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.rows import LIVE, TASK, Home
 from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
@@ -92,8 +92,8 @@ class MemoryCluster:
         keys = ClusterKeys()
         keys.grant_keys.add()
         dispatcher = Dispatcher("tester", replace(config.tasks, lease_s=FOREVER_S), self.clock, Random())
-        context = Context(dispatcher, Grants(lambda: keys, self.clock, 0), config.state, self.shard.overlay)
-        self._node = Node(context, FOREVER_S)
+        context = OwnerContext(dispatcher, Grants(lambda: keys, self.clock, 0), config.state, self.shard.overlay)
+        self._node = TaskNode(context, FOREVER_S)
         self.owner = Owner(context, 0, HASH_SPACE - 1, lambda: cast(Reader, self.shard))
         self.owner.is_loaded = True
         self._instance = self._node.connect(InstanceHello(instance_id="tester"), False, self._wake)

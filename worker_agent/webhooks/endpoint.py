@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.functions import check_arguments
+from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX, parse_priority
-from coordinator.features.tasks.pacing import OverBudget, limited
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.webhooks.model import Outcome, Reply, Submit, Verifier, WebhookRequest

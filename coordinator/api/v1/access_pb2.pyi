@@ -94,7 +94,7 @@ class AccessPolicy(_message.Message):
 
     @_builtins.property
     def enrolled_keys(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
-        """A hash of the key and terms of workers that joined with a token, by id."""
+        """A hash of the key and constraints of workers that joined with a token, by id."""
 
     @_builtins.property
     def weights(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:

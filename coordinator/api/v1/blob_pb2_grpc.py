@@ -30,7 +30,7 @@ class BlobServiceStub:
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     def __init__(self, channel):
@@ -81,7 +81,7 @@ class BlobServiceServicer:
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     def OpenBlob(self, request, context):
@@ -184,7 +184,7 @@ class BlobService:
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     @staticmethod

@@ -31,7 +31,7 @@ class BlobServiceStub:
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     @_typing.overload
@@ -59,7 +59,7 @@ class BlobServiceAsyncStub(BlobServiceStub):
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -83,7 +83,7 @@ class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
-    state value. A request with a `credential` has only that credential's authority, as in TaskService.
+    state value. A request with a `credential` has only that credential's permissions, as in TaskService.
     """
 
     @_abc_1.abstractmethod

@@ -709,24 +709,24 @@ class RegisterApp(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     APP_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def app(self) -> Global___RegisterAppRequest:
         """What the instance offers."""
 
     @_builtins.property
-    def terms(self) -> _enrolment_types_pb2.WorkerTerms:
-        """The terms in the worker's certificate, if it has any."""
+    def constraints(self) -> _enrolment_types_pb2.WorkerConstraints:
+        """The constraints in the worker's certificate, if it has any."""
 
     def __init__(
         self,
         *,
         app: Global___RegisterAppRequest | None = ...,
-        terms: _enrolment_types_pb2.WorkerTerms | None = ...,
+        constraints: _enrolment_types_pb2.WorkerConstraints | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "constraints", b"constraints"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "terms", b"terms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "constraints", b"constraints"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,7 +29,7 @@ class JoinTokenRecord(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     USES_LEFT_FIELD_NUMBER: _builtins.int
     EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
     ADMITS_MASTER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Derived from the public key."""
@@ -44,7 +44,7 @@ class JoinTokenRecord(_message.Message):
     admits_master: _builtins.bool
     """Whether the worker that it admits may fetch the CA's key, to start a master."""
     @_builtins.property
-    def terms(self) -> Global___WorkerTerms:
+    def constraints(self) -> Global___WorkerConstraints:
         """What it admits a worker as."""
 
     def __init__(
@@ -55,12 +55,12 @@ class JoinTokenRecord(_message.Message):
         node_id: _builtins.str = ...,
         uses_left: _builtins.int = ...,
         expires_unix_ms: _builtins.int = ...,
-        terms: Global___WorkerTerms | None = ...,
+        constraints: Global___WorkerConstraints | None = ...,
         admits_master: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "uses_left", b"uses_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "constraints", b"constraints", "expires_unix_ms", b"expires_unix_ms", "id", b"id", "node_id", b"node_id", "public_key", b"public_key", "uses_left", b"uses_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -76,7 +76,7 @@ class Enrolment(_message.Message):
     KEY_HASH_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
     IS_REVOKED_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker."""
     key_hash: _builtins.bytes
@@ -86,8 +86,8 @@ class Enrolment(_message.Message):
     is_revoked: _builtins.bool
     """The key is refused, and a token made for this worker may replace it."""
     @_builtins.property
-    def terms(self) -> Global___WorkerTerms:
-        """The terms in its certificate."""
+    def constraints(self) -> Global___WorkerConstraints:
+        """The constraints in its certificate."""
 
     def __init__(
         self,
@@ -96,11 +96,11 @@ class Enrolment(_message.Message):
         key_hash: _builtins.bytes = ...,
         token_id: _builtins.str = ...,
         is_revoked: _builtins.bool = ...,
-        terms: Global___WorkerTerms | None = ...,
+        constraints: Global___WorkerConstraints | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_revoked", b"is_revoked", "key_hash", b"key_hash", "node_id", b"node_id", "terms", b"terms", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints", "is_revoked", b"is_revoked", "key_hash", b"key_hash", "node_id", b"node_id", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -116,7 +116,7 @@ class CreateJoinToken(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     USES_FIELD_NUMBER: _builtins.int
     TTL_S_FIELD_NUMBER: _builtins.int
-    TERMS_FIELD_NUMBER: _builtins.int
+    CONSTRAINTS_FIELD_NUMBER: _builtins.int
     ADMITS_MASTER_FIELD_NUMBER: _builtins.int
     public_key: _builtins.bytes
     """The public half of a key that the caller generates."""
@@ -129,7 +129,7 @@ class CreateJoinToken(_message.Message):
     admits_master: _builtins.bool
     """See JoinTokenRecord."""
     @_builtins.property
-    def terms(self) -> Global___WorkerTerms:
+    def constraints(self) -> Global___WorkerConstraints:
         """See JoinTokenRecord."""
 
     def __init__(
@@ -139,12 +139,12 @@ class CreateJoinToken(_message.Message):
         node_id: _builtins.str = ...,
         uses: _builtins.int = ...,
         ttl_s: _builtins.float = ...,
-        terms: Global___WorkerTerms | None = ...,
+        constraints: Global___WorkerConstraints | None = ...,
         admits_master: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["terms", b"terms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["constraints", b"constraints"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "node_id", b"node_id", "public_key", b"public_key", "terms", b"terms", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_master", b"admits_master", "constraints", b"constraints", "node_id", b"node_id", "public_key", b"public_key", "ttl_s", b"ttl_s", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -173,7 +173,7 @@ class RevokeJoinToken(_message.Message):
 Global___RevokeJoinToken: _TypeAlias = RevokeJoinToken  # noqa: Y015
 
 @_typing.final
-class WorkerTerms(_message.Message):
+class WorkerConstraints(_message.Message):
     """The settings that a worker may not choose. In a token, unset ones come from the masters' configuration."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -240,4 +240,4 @@ class WorkerTerms(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WorkerTerms: _TypeAlias = WorkerTerms  # noqa: Y015
+Global___WorkerConstraints: _TypeAlias = WorkerConstraints  # noqa: Y015

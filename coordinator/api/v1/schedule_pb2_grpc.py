@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ScheduleServiceStub:
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 
@@ -54,7 +54,7 @@ class ScheduleServiceStub:
 
 
 class ScheduleServiceServicer:
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 
@@ -106,7 +106,7 @@ def add_ScheduleServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ScheduleService:
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ScheduleServiceStub:
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 
@@ -44,7 +44,7 @@ class ScheduleServiceStub:
 
 @_typing.type_check_only
 class ScheduleServiceAsyncStub(ScheduleServiceStub):
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 
@@ -57,7 +57,7 @@ class ScheduleServiceAsyncStub(ScheduleServiceStub):
     """Deletes, pauses or resumes one schedule or all of a user's, atomically."""
 
 class ScheduleServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every shard worker. A request with a `token` has only that token's authority, and a schedule outside its
+    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
     scope is treated as missing. A stateless instance must send one.
     """
 

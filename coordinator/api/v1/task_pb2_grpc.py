@@ -31,7 +31,7 @@ class TaskServiceStub:
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
@@ -150,7 +150,7 @@ class TaskServiceServicer:
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
@@ -413,7 +413,7 @@ class TaskService:
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """

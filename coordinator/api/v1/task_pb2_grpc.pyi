@@ -32,7 +32,7 @@ class TaskServiceStub:
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
@@ -91,7 +91,7 @@ class TaskServiceAsyncStub(TaskServiceStub):
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """
@@ -146,7 +146,7 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
     the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
-    found. A credential requires `is_routed`. A stateless instance has no authority of its own, so it must send one.
+    found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
 
     Calls that name a pipeline item follow it to its current stage, and report it under the caller's id.
     """

@@ -1,4 +1,4 @@
-"""The option that the commands which read a backup share."""
+"""The option shared by the commands that read a backup."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Evaluate a survey. No I/O.
+"""Find problems in the facts that survey.py has collected. No I/O.
 
 Each check yields its problems and then a summary, which is shown only if there are none. Missing data is a warning, so
 that a check never passes because it could not run.
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from coordinator import __version__
-from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
+from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
 from coordinator.common.model.formatting import format_names
@@ -182,6 +182,6 @@ def _consul(survey: Survey) -> Results:
             yield "failed", f"{state}: {names}; check the log, [discovery.consul] and the CONSUL_* variables there"
 
 
-def _not_checked(daemons: list[Daemon]) -> Results:
+def _not_checked(daemons: list[DaemonFacts]) -> Results:
     if daemons:
         yield "warning", f"not checked: no data from {format_names([str(each) for each in daemons])}"

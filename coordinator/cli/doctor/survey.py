@@ -38,7 +38,7 @@ class ClockSample:
 
 
 @dataclass(slots=True)
-class Daemon:
+class DaemonFacts:
     """What is known about one master or worker. Unknown values are None or empty."""
 
     role: Role
@@ -69,7 +69,7 @@ class Survey:
     """The input of the checks."""
 
     now_ms: int
-    daemons: list[Daemon] = field(default_factory=list)
+    daemons: list[DaemonFacts] = field(default_factory=list)
     status: records.GetStatusResponse = field(default_factory=records.GetStatusResponse)
     error: str = ""
     """Why the masters gave no current answer."""
@@ -100,9 +100,9 @@ def take_survey(session: Session) -> Survey:
                     daemon.certificate_problem = status.problem
     if not survey.daemons:
         survey.daemons = [
-            Daemon(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})
+            DaemonFacts(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})
             for each in config.masters
-        ] or [Daemon(Role.MASTER, "", {"gRPC": address}) for address in session.masters()[0]]
+        ] or [DaemonFacts(Role.MASTER, "", {"gRPC": address}) for address in session.masters()[0]]
     timeout_s = session.timeout_s / 3
     with ThreadPoolExecutor(PROBES_MAX) as pool:
         list(pool.map(partial(_probe, credentials, timeout_s), survey.daemons))
@@ -132,7 +132,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
         except CoordinatorError as error:
             survey.queues_error = str(error)
     survey.daemons = [
-        Daemon(
+        DaemonFacts(
             Role.MASTER,
             master.id,
             {"gRPC": master.grpc_address, "HTTP": master.http_address},
@@ -141,7 +141,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
         )
         for master in survey.status.masters
     ] + [
-        Daemon(
+        DaemonFacts(
             Role.WORKER,
             view.node.id,
             {"gRPC": view.node.grpc_address, "HTTP": view.node.http_address, "gateway": gateways.get(view.node.id, "")},
@@ -158,7 +158,7 @@ def _ask_masters(client: ClusterClient, survey: Survey) -> None:
     ]
 
 
-def _probe(credentials: Credentials | None, timeout_s: float, daemon: Daemon) -> None:
+def _probe(credentials: Credentials | None, timeout_s: float, daemon: DaemonFacts) -> None:
     for port, address in daemon.addresses.items():
         if not address:
             continue
@@ -172,7 +172,7 @@ def _probe(credentials: Credentials | None, timeout_s: float, daemon: Daemon) ->
             daemon.errors[port] = "timed out" if isinstance(error, TimeoutError) else reason_of(error)
 
 
-def _handshake(connection: socket.socket, daemon: Daemon, credentials: Credentials | None) -> None:
+def _handshake(connection: socket.socket, daemon: DaemonFacts, credentials: Credentials | None) -> None:
     """Verify that this daemon answers, and not another one or only a port forwarder. Raises OSError."""
     if credentials:
         context, cluster = credentials.client_context(), credentials.identity.cluster
@@ -185,7 +185,7 @@ def _handshake(connection: socket.socket, daemon: Daemon, credentials: Credentia
             raise OSError("the server closed the connection")
 
 
-def _read_health(connection: socket.socket, daemon: Daemon) -> None:
+def _read_health(connection: socket.socket, daemon: DaemonFacts) -> None:
     """Record the daemon's clock, disk usage and Consul state. Raises OSError."""
     try:
         with closing(http.client.HTTPConnection(daemon.addresses["HTTP"])) as client:

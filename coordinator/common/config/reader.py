@@ -17,7 +17,7 @@ from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationE
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.schema import Option, Table, list_options, name_field
 from coordinator.common.config.toml import KeyPath, format_key
-from coordinator.common.model.options import Check, Compare, Range, StringMap, check_id
+from coordinator.common.model.options import Compare, Range, StringMap, Validator, check_id
 
 T = TypeVar("T")
 
@@ -130,7 +130,7 @@ class Reader:
             return default
         if not option.is_secret:
             report.values[path] = value
-        for check in option.find(Check):
+        for check in option.find(Validator):
             if message := next(filter(None, map(check.function, value if option.is_array else [value])), None):
                 report.reject(path, message)
                 return default

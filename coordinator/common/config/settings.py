@@ -24,12 +24,12 @@ from coordinator.common.model.options import (
     IMPORT_PATH,
     NAME,
     OPTIONAL_NAME,
-    Check,
     Compare,
     Inherits,
     Range,
     StringMap,
     TableName,
+    Validator,
     matches,
 )
 from coordinator.features.auth.tokens.settings import SignInSettings
@@ -44,10 +44,10 @@ from coordinator.features.scaling.provisioning.settings import ProvisionerSettin
 from coordinator.features.tasks.balancing.settings import HealthSettings
 from coordinator.features.tasks.settings import TaskSettings
 
-ADDRESS = Check(check_address)
-MASTER_BIND = Check(lambda address: check_address(address, allow_wildcard=True) if address else None)
-WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0, allow_wildcard=True))
-OPTIONAL_WORKER_ADDRESS = Check(lambda address: WORKER_ADDRESS.function(address) if address else None)
+ADDRESS = Validator(check_address)
+MASTER_BIND = Validator(lambda address: check_address(address, allow_wildcard=True) if address else None)
+WORKER_ADDRESS = Validator(lambda address: check_address(address, port_min=0, allow_wildcard=True))
+OPTIONAL_WORKER_ADDRESS = Validator(lambda address: WORKER_ADDRESS.function(address) if address else None)
 AUTOMATIC_ADDRESS = "127.0.0.1:0"
 """A free port on the interface that reaches the masters."""
 ORIGIN = matches(

@@ -29,7 +29,7 @@ def parse_duration_s(text: str) -> int | None:
     return sum(int(count or 0) * unit_s for count, unit_s in zip(match.groups(), _UNITS_S, strict=True))
 
 
-class Moment(MomentType):
+class TimeParameter(MomentType):
     """A time parameter. Values without a UTC offset use the local time zone."""
 
     name = "time"
@@ -51,7 +51,7 @@ class Moment(MomentType):
         return round(moment.timestamp() * 1_000)
 
 
-MOMENT = Moment()
+MOMENT = TimeParameter()
 
 
 def period_options(since_help: str, until_help: str = "The end.  [default: now]") -> Callable[[Any], Any]:

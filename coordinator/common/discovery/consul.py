@@ -56,7 +56,7 @@ META_VALUE_CHARACTERS_MAX = 512
 
 
 @dataclass(frozen=True, slots=True)
-class Instance:
+class ServiceInstance:
     """One instance of a service, as reported by Consul."""
 
     id: str
@@ -83,7 +83,7 @@ class ConsulDiscovery:
         self._client: ConsulClient | None = None
         self._desired: Registration | None = None
         self._has_changed = asyncio.Event()
-        self._views: dict[str, tuple[Instance, ...] | None] = {}
+        self._views: dict[str, tuple[ServiceInstance, ...] | None] = {}
         """The latest result for each watched service, or None before the first."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
@@ -277,7 +277,7 @@ class ConsulDiscovery:
                 if client.token == token:
                     raise
 
-    def _instances(self, entries: list[dict[str, Any]]) -> tuple[Instance, ...]:
+    def _instances(self, entries: list[dict[str, Any]]) -> tuple[ServiceInstance, ...]:
         """Extract this cluster's instances from a health query result."""
         instances = []
         for entry in entries:
@@ -289,7 +289,7 @@ class ConsulDiscovery:
                     each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)
                 ]
                 instances.append(
-                    Instance(
+                    ServiceInstance(
                         id=meta["id"],
                         grpc_address=meta["grpc_address"],
                         is_passing=all(check["Status"] == "passing" for check in checks),

@@ -1,4 +1,4 @@
-"""What workers, clients and handlers agree on about logs: state keys that hold a growing sequence of entries."""
+"""Shared types and limits for logs: state keys that hold a growing sequence of entries."""
 
 from __future__ import annotations
 

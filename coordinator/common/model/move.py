@@ -9,7 +9,7 @@
     any, before REMOVING      -> ABORTED: rolled back
     REMOVING, target lost     -> ABORTED: the source keeps its copy
 
-Planned transitions are in coordinator/core/machine/moves.py. Those caused by failures are in losses.py.
+Planned transitions are in coordinator/core/machine/moves.py. Those caused by failures are in failover.py.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class Compare:
 
 
 @dataclass(frozen=True)
-class Check:
+class Validator:
     """Validates a string, or each one of an array. `function` returns None, or a message to follow `key = value`."""
 
     function: Callable[[str], str | None]
@@ -69,9 +69,9 @@ class Inherits:
     field: str
 
 
-def matches(pattern: str, message: str) -> Check:
+def matches(pattern: str, message: str) -> Validator:
     """Return a check that fails with `message` unless the whole value matches `pattern`."""
-    return Check(lambda value: None if re.fullmatch(pattern, value, re.ASCII) else message)
+    return Validator(lambda value: None if re.fullmatch(pattern, value, re.ASCII) else message)
 
 
 _ID = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"

@@ -1,4 +1,4 @@
-"""What one model call has used."""
+"""The token usage of one model call."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CoordinatorError, RefusalReason, Ref
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
-from coordinator.common.rpc.masters import LINEARIZABLE, Link, consistency, new_request_id
+from coordinator.common.rpc.masters import LINEARIZABLE, MasterLink, consistency, new_request_id
 from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
@@ -539,7 +539,7 @@ class AsyncAdminClient(Namespace):
             await asyncio.sleep(0.1)
 
     async def _read_events(
-        self, link: Link, request: cluster_pb2.StreamEventsRequest
+        self, link: MasterLink, request: cluster_pb2.StreamEventsRequest
     ) -> AsyncGenerator[cluster_pb2.StreamEventsResponse, None]:
         timeout_s = None if request.follow else self._masters.timeout_s
         stream = link.cluster.StreamEvents(request, timeout=timeout_s)

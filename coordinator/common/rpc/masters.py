@@ -66,7 +66,7 @@ def new_request_id() -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class MasterLink:
     """The connection to one master."""
 
     address: str
@@ -82,7 +82,7 @@ class Link:
         return stub
 
 
-Method = Callable[[Link], aio.UnaryUnaryMultiCallable[Request, Response]]
+Method = Callable[[MasterLink], aio.UnaryUnaryMultiCallable[Request, Response]]
 """Selects an RPC, for example `lambda link: link.cluster.GetStatus`."""
 
 
@@ -109,9 +109,9 @@ class Masters:
         self._credentials = credentials
         self._rng = rng or random.Random()
         self._budget = RetryBudget()
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, MasterLink] = {}
         self._generation = 0
-        self._retired: list[Link] = []
+        self._retired: list[MasterLink] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._preferred = self.addresses[0]
         self._used: set[str] = set()
@@ -157,17 +157,19 @@ class Masters:
                 self._preferred = address
                 return response
 
-    async def any(self) -> Link:
+    async def any(self) -> MasterLink:
         """Return a connection to a responsive master. Raises the same errors as `call`."""
         await self.call(lambda link: link.cluster.GetMaster, cluster_pb2.GetMasterRequest())
         return self._links.get(self._preferred) or await self.connect(self._preferred, self.timeout_s)
 
     @staticmethod
-    async def _attempt(method: Method[Request, Response], link: Link, request: Request, timeout_s: float) -> Response:
+    async def _attempt(
+        method: Method[Request, Response], link: MasterLink, request: Request, timeout_s: float
+    ) -> Response:
         with translate_rpc_errors(link.address):
             return await link.stub(CallBatcher).call(method(link), request, timeout_s)
 
-    async def connect(self, address: str, timeout_s: float) -> Link:
+    async def connect(self, address: str, timeout_s: float) -> MasterLink:
         """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
         if self._credentials and (generation := self._credentials.generation()) != self._generation:
             self._retired += self._links.values()
@@ -178,7 +180,7 @@ class Masters:
         if link is None:
             self._sweep = self._sweep or asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
             channel = open_channel(address, channel_options(), self._credentials)
-            link = Link(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
+            link = MasterLink(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
             self._links[address] = link
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link

@@ -129,7 +129,7 @@ class ShardTable:
         self._targets.clear()
 
 
-class ShardMap(TableCache):
+class ShardMapCache(TableCache):
     """Holds and refreshes the current table. Bound to one event loop."""
 
     def __init__(self, masters: Masters) -> None:

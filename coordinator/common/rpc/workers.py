@@ -39,7 +39,7 @@ SHARD_METADATA = "coordinator-shard"
 """The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
 
 
-class LocalWorker(NamedTuple):
+class InProcessWorker(NamedTuple):
     """The worker that runs in this process. State operations that it sends to itself bypass gRPC."""
 
     address: str
@@ -62,7 +62,7 @@ class WorkerLink:
     quotas: quota_pb2_grpc.QuotaServiceAsyncStub
     schedules: schedule_pb2_grpc.ScheduleServiceAsyncStub
     used_at_s: float
-    local: LocalWorker | None = None
+    local: InProcessWorker | None = None
     answered_at_s: float = float("-inf")
     """When a routed call last succeeded, on the event loop's clock."""
     streams: int = 0
@@ -109,7 +109,7 @@ class WorkerLinks:
     def __init__(self, credentials: Credentials | None, role: Role = Role.WORKER) -> None:
         self._credentials = credentials
         self._role = role
-        self.local: LocalWorker | None = None
+        self.local: InProcessWorker | None = None
         """Set by a worker, before its first call to itself."""
         self.reroute: Callable[[str, aio.Channel], aio.Channel] = lambda _, channel: channel
         """Returns the channel for the task calls to an address. A worker sends most of them over its own links."""

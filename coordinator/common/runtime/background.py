@@ -1,4 +1,4 @@
-"""Own the tasks that an object starts and does not await. The event loop itself holds only weak references to them."""
+"""Keep references to an object's background asyncio tasks, because the event loop holds only weak ones."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class WorkerPort:
     """One port of a worker."""
 
     bind: str
@@ -50,16 +50,16 @@ def check_master(master: MasterSettings, masters: Sequence[MasterSettings]) -> N
         raise ConfigError(problems)
 
 
-def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, Endpoint]:
+def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, WorkerPort]:
     """Return the endpoints "grpc" and "http", and "gateway" and "peer" if it has them. Raises ConfigError."""
-    remote, endpoints, ip_here = _remote_addresses(masters, "grpc"), dict[str, Endpoint](), ""
+    remote, endpoints, ip_here = _remote_addresses(masters, "grpc"), dict[str, WorkerPort](), ""
     kinds = ["gateway"] * bool(worker.app and worker.gateway_address) + ["peer"] * (not worker.stateless)
     for kind in ("grpc", "http", *kinds):
         address, bind = getattr(worker, f"{kind}_address"), getattr(worker, f"{kind}_bind")
         if not address:
             grpc = endpoints["grpc"]
             own = join_address(split_address(grpc.address)[0], split_address(bind)[1]) if bind else ""
-            endpoints[kind] = Endpoint(bind or _peer_address(grpc.bind), own or _peer_address(grpc.address))
+            endpoints[kind] = WorkerPort(bind or _peer_address(grpc.bind), own or _peer_address(grpc.address))
             continue
         if address == AUTOMATIC_ADDRESS and bind:
             address = bind
@@ -75,7 +75,7 @@ def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) 
         if remote and kind in ("grpc", "peer") and is_loopback(address):
             advice = f'"0.0.0.0:{split_address(address)[1]}" to detect this machine\'s address'
             raise ConfigError([_loopback_problem(f"worker.{kind}", address, remote[0], advice)])
-        endpoints[kind] = Endpoint(bind or address, address)
+        endpoints[kind] = WorkerPort(bind or address, address)
     return endpoints
 
 

@@ -17,7 +17,7 @@ SLACK_S = 0.002
 IDLE_AFTER_S = 5.0
 IDLE_INTERVAL_S = 10.0
 """The default interval of metrics."""
-PACE_S = 0.02
+COALESCE_S = 0.02
 """Streamed output waits up to this long for more at each hop, because a frame costs as much as ten tokens."""
 
 _origins_s: WeakKeyDictionary[asyncio.AbstractEventLoop, float] = WeakKeyDictionary()
@@ -37,15 +37,15 @@ async def next_tick(interval_s: float) -> None:
     await asyncio.sleep(until_tick_s(interval_s))
 
 
-class PacedEvent(asyncio.Event):
+class DelayedEvent(asyncio.Event):
     """An event that can be set with a short delay, so that a stream's writer sends several messages in one frame."""
 
     _timer: asyncio.TimerHandle | None = None
 
     def set_soon(self) -> None:
-        """Set the event at the next tick of `PACE_S`."""
+        """Set the event at the next tick of `COALESCE_S`."""
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(until_tick_s(PACE_S), self._on_tick)
+            self._timer = asyncio.get_running_loop().call_later(until_tick_s(COALESCE_S), self._on_tick)
 
     def _on_tick(self) -> None:
         self._timer = None

@@ -1,4 +1,4 @@
-"""Tell the audit log which token's holder a call is made for.
+"""Attribute a call to the holder of a token, for the audit log.
 
 The name is the caller's own claim. It grants nothing, and is recorded in addition to the caller's certificate.
 """

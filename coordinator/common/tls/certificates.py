@@ -34,11 +34,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.options import check_id
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_file, touch_private
-from coordinator.common.tls.terms import URI_PREFIX, decode_terms, encode_terms, validate_terms
+from coordinator.common.tls.constraints import URI_PREFIX, decode_constraints, encode_constraints, validate_constraints
 
 SCHEME = "coordinator"
 CA_NAME = "authority"
@@ -222,7 +222,7 @@ def issue(
     days: int = LEAF_DAYS,
     to: Path | None = None,
     *,
-    terms: WorkerTerms | None = None,
+    constraints: WorkerConstraints | None = None,
 ) -> CertificateFiles:
     """Issue a leaf certificate signed by the CA in `directory`, replacing any earlier one for `identity`.
 
@@ -230,7 +230,7 @@ def issue(
     CA. Raises InvalidRequest for an invalid name, and ConfigError if the CA is missing, expired or for another cluster.
     """
     key = ec.generate_private_key(ec.SECP256R1())
-    ca, certificate = sign(directory, identity, key.public_key(), now, days, terms=terms)
+    ca, certificate = sign(directory, identity, key.public_key(), now, days, constraints=constraints)
     target = to or directory
     target.mkdir(parents=True, exist_ok=True)
     files = leaf_files(target, identity.role, identity.id)
@@ -249,7 +249,7 @@ def sign(
     days: int = LEAF_DAYS,
     *,
     is_enrolled: bool = False,
-    terms: WorkerTerms | None = None,
+    constraints: WorkerConstraints | None = None,
 ) -> tuple[bytes, bytes]:
     """Certify a public key, and return (trust bundle, leaf certificate) as PEM. Raises the errors of `issue`."""
     _check_name("id", identity.id)
@@ -267,9 +267,9 @@ def sign(
         subject = x509.Name([ENROLLED, *subject])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if terms is not None:
-        validate_terms(terms)
-        names.append(x509.UniformResourceIdentifier(encode_terms(terms)))
+    if constraints is not None:
+        validate_constraints(constraints)
+        names.append(x509.UniformResourceIdentifier(encode_constraints(constraints)))
     if identity.role is Role.WORKER:
         names.append(x509.DNSName(role_dns_name(identity.cluster, Role.INSTANCE)))
     if identity.role in DAEMON_ROLES:
@@ -403,16 +403,16 @@ def certificate_identity(certificate: x509.Certificate) -> Identity | None:
     return identities[0] if len(identities) == 1 else None
 
 
-def certificate_terms(certificate: x509.Certificate) -> WorkerTerms | None:
-    """Return the terms in a certificate, or None if it sets none. An instance without any gets the default terms."""
+def certificate_constraints(certificate: x509.Certificate) -> WorkerConstraints | None:
+    """Return a certificate's constraints, or None if it sets none. An instance without any gets the defaults."""
     identity = certificate_identity(certificate)
     is_instance = identity is not None and identity.role is Role.INSTANCE
     uri = next((uri for uri in _uris(certificate) if uri.startswith(URI_PREFIX)), "")
     if not uri and not is_instance:
         return None
-    terms = decode_terms(uri) if uri else WorkerTerms()
-    terms.holds_shards, terms.weight = not is_instance, terms.weight or 1.0
-    return terms
+    constraints = decode_constraints(uri) if uri else WorkerConstraints()
+    constraints.holds_shards, constraints.weight = not is_instance, constraints.weight or 1.0
+    return constraints
 
 
 def _uris(certificate: x509.Certificate) -> list[str]:

@@ -38,7 +38,7 @@ from coordinator.common.tls.certificates import (
     leaf_files,
     split_bundle,
 )
-from coordinator.common.tls.policy import Peer, Policy, is_trusted, parse_peer
+from coordinator.common.tls.policy import AccessRules, Peer, is_trusted, parse_peer
 
 PLAINTEXT = "plaintext"
 POLL_S = 1.0
@@ -86,7 +86,7 @@ class Credentials:
         # By the time a channel opens, the files may be gone or the working directory may differ.
         self.loaded = LoadedFiles.read(files)
         self._paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
-        self.policy = Policy()
+        self.policy = AccessRules()
         self._generation = 0
         self._poll_at_s = time.monotonic() + POLL_S
 

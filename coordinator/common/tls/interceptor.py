@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.tls import attribution, audit
@@ -209,6 +209,6 @@ def instance_of(context: Context) -> str:
     return caller.id if caller and caller.role is Role.INSTANCE else ""
 
 
-def terms_of_caller(context: Context) -> WorkerTerms | None:
-    """Return the terms in the caller's certificate, which must not be modified, or None if it has none."""
-    return peer.terms if (peer := peer_of(context)) else None
+def constraints_of_caller(context: Context) -> WorkerConstraints | None:
+    """Return the constraints in the caller's certificate, which must not be modified, or None if it has none."""
+    return peer.constraints if (peer := peer_of(context)) else None

@@ -8,10 +8,10 @@ from functools import lru_cache
 from cryptography import x509
 
 from coordinator.api.v1.access_pb2 import AccessPolicy
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.tls import certificates
 from coordinator.common.tls.certificates import WORKER_ROLES, Identity, Role, id_space
-from coordinator.common.tls.terms import bind_key
+from coordinator.common.tls.constraints import bind_key
 
 CACHE_SIZE = 4_096
 JOIN_MS_MAX = 60_000
@@ -26,8 +26,8 @@ class Peer:
     identity: Identity | None
     issued_ms: int
     enrolled_key: bytes
-    """A hash of its key and terms if the certificate came from a join token; otherwise empty."""
-    terms: WorkerTerms | None = None
+    """A hash of its key and constraints if the certificate came from a join token; otherwise empty."""
+    constraints: WorkerConstraints | None = None
 
     @property
     def name(self) -> str:
@@ -39,9 +39,10 @@ class Peer:
 def parse_peer(encoded: bytes) -> Peer:
     """Parse a PEM or DER certificate. Raises ValueError."""
     leaf = (x509.load_der_x509_certificate if encoded[:1] == b"\x30" else x509.load_pem_x509_certificate)(encoded)
-    terms = certificates.certificate_terms(leaf)
-    key = bind_key(certificates.key_hash(leaf.public_key()), terms) if certificates.ENROLLED in leaf.subject else b""
-    return Peer(leaf, certificates.certificate_identity(leaf), certificates.issued_ms(leaf), key, terms)
+    constraints = certificates.certificate_constraints(leaf)
+    is_enrolled = certificates.ENROLLED in leaf.subject
+    key = bind_key(certificates.key_hash(leaf.public_key()), constraints) if is_enrolled else b""
+    return Peer(leaf, certificates.certificate_identity(leaf), certificates.issued_ms(leaf), key, constraints)
 
 
 @lru_cache(CACHE_SIZE)
@@ -50,7 +51,7 @@ def is_trusted(peer: Peer, bundle: bytes) -> bool:
     return any(certificates.is_issued_by(peer.certificate, ca) for ca in x509.load_pem_x509_certificates(bundle))
 
 
-class Policy:
+class AccessRules:
     """An immutable, indexed AccessPolicy."""
 
     def __init__(self, message: AccessPolicy | None = None) -> None:

@@ -9,13 +9,13 @@ import datetime
 from collections.abc import Iterable
 from pathlib import Path
 
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import Identity, Role, ca_files, create_ca, describe, issue, leaf_files
+from coordinator.common.tls.constraints import complete_constraints
 from coordinator.common.tls.policy import parse_peer
-from coordinator.common.tls.terms import complete_terms
 
 OPERATOR = "admin"
 """The id of the generated operator certificate."""
@@ -49,9 +49,9 @@ def ensure_cluster(directory: Path, config: ClusterConfig, workers: Iterable[str
 def issue_worker(
     directory: Path, cluster: str, settings: WorkerSettings, now: datetime.datetime, to: Path | None = None
 ) -> None:
-    """Issue a configured worker's certificate. A stateless worker becomes an instance, with its settings as terms."""
+    """Issue a configured worker's certificate. A stateless worker becomes an instance, constrained to its settings."""
     role = Role.INSTANCE if settings.stateless else Role.WORKER
-    issue(directory, Identity(cluster, role, settings.id), now, to=to, terms=_terms(settings))
+    issue(directory, Identity(cluster, role, settings.id), now, to=to, constraints=_constraints(settings))
 
 
 def has_worker_certificate(directory: Path, cluster: str, settings: WorkerSettings, now: datetime.datetime) -> bool:
@@ -64,14 +64,15 @@ def has_worker_certificate(directory: Path, cluster: str, settings: WorkerSettin
     if not has_valid_certificate(directory, Identity(cluster, Role.INSTANCE, settings.id), now):
         return False
     path = leaf_files(directory, Role.INSTANCE, settings.id).certificate
-    terms = parse_peer(path.read_bytes()).terms
+    constraints = parse_peer(path.read_bytes()).constraints
     # No setting asks for a gateway: only a join token or `certs issue` decides that.
-    return settings.stateless and terms == complete_terms(WorkerTerms(gateway=bool(terms and terms.gateway)), settings)
+    expected = WorkerConstraints(gateway=bool(constraints and constraints.gateway))
+    return settings.stateless and constraints == complete_constraints(expected, settings)
 
 
-def _terms(settings: WorkerSettings) -> WorkerTerms | None:
-    """Return a stateless worker's terms, or None. They allow a gateway, because this machine has the CA's key."""
-    return complete_terms(WorkerTerms(gateway=True), settings) if settings.stateless else None
+def _constraints(settings: WorkerSettings) -> WorkerConstraints | None:
+    """Return a stateless worker's constraints, or None. They allow a gateway, because this machine has the CA's key."""
+    return complete_constraints(WorkerConstraints(gateway=True), settings) if settings.stateless else None
 
 
 def has_valid_certificate(directory: Path, identity: Identity, now: datetime.datetime) -> bool:

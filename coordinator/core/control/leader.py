@@ -47,12 +47,12 @@ from coordinator.core.control.membership import Membership
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.shards.balance import BalanceControl
 from coordinator.core.control.shards.copies import CopyControl
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.memory_pressure import MemoryPressureControl
 from coordinator.core.control.shards.moves import MoveControl
 from coordinator.core.control.shards.replicas import ReplicaControl
 from coordinator.core.control.shards.reports import FailoverHints, Reports
 from coordinator.core.control.shards.split_merge import SplitMergeControl
-from coordinator.core.control.shards.stalls import Stalls
 from coordinator.core.control.shards.stats import CopyProgress, CorruptCopy, StatsTracker
 from coordinator.core.control.shards.throttle import MoveThrottle
 from coordinator.core.control.timers import earliest
@@ -110,7 +110,7 @@ class LeaderControl:
         planning = planning or InlinePlanning(Planner(config.placement))
         is_damped = self._membership.damping.is_active
         self._connectivity = Connectivity(self._membership.responsive)
-        stalls = Stalls(lambda now: self._connectivity.avoided(now, self._state))
+        stalls = FailedCopies(lambda now: self._connectivity.avoided(now, self._state))
         self._memory_pressure = memory_pressure = MemoryPressureControl(
             state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
         )

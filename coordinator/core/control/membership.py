@@ -65,7 +65,7 @@ from coordinator.core.control.liveness import (
     hello_problem,
     responsive_workers,
 )
-from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.control.shards.reports import FailoverHints
 from coordinator.core.control.timers import Timers, earliest
 from coordinator.core.machine.state import NodeChanged, State
@@ -302,11 +302,11 @@ class Membership:
         if liveness is None:
             return self._reconcile(now, ended.subject)
         was_registering, liveness.is_registering = liveness.is_registering, False
-        if ended.outcome in (Outcome.REFUSED, Outcome.STALE, Outcome.NOT_APPLIED):
+        if ended.outcome in (ProposalOutcome.REFUSED, ProposalOutcome.STALE, ProposalOutcome.NOT_APPLIED):
             liveness.is_expiring = False
-        if was_registering and ended.outcome is Outcome.APPLIED:
+        if was_registering and ended.outcome is ProposalOutcome.APPLIED:
             liveness.registered = True
-        if was_registering and ended.outcome is Outcome.REFUSED and liveness.session is not None:
+        if was_registering and ended.outcome is ProposalOutcome.REFUSED and liveness.session is not None:
             session, liveness.session = liveness.session, None
             return [CloseSession(session, ended.reason), *self._reconcile(now, ended.subject)]
         return self._reconcile(now, ended.subject)

@@ -34,7 +34,7 @@ BACKOFF_S_MAX = 5.0
 Subject = TypeVar("Subject", bound=Hashable)
 
 
-class Outcome(enum.Enum):
+class ProposalOutcome(enum.Enum):
     """How a proposal ended."""
 
     APPLIED = "applied"
@@ -51,19 +51,19 @@ class Ended(Generic[Subject]):
     """The outcome of one of the controller's own proposals."""
 
     subject: Subject
-    outcome: Outcome
+    outcome: ProposalOutcome
     reason: str = ""
     """Why it was not applied."""
 
     @property
     def applied(self) -> bool:
         """Whether the command is known to have been applied."""
-        return self.outcome is Outcome.APPLIED
+        return self.outcome is ProposalOutcome.APPLIED
 
     @property
     def refusal(self) -> str:
         """The state machine's message if it refused the command, otherwise empty."""
-        return (self.reason or "refused") if self.outcome in (Outcome.REFUSED, Outcome.STALE) else ""
+        return (self.reason or "refused") if self.outcome in (ProposalOutcome.REFUSED, ProposalOutcome.STALE) else ""
 
 
 @dataclass(slots=True)
@@ -111,7 +111,7 @@ class Proposals:
             return None
         self._in_flight.discard(subject)
         ended = _read(subject, event.result, event.error)
-        if ended.outcome is Outcome.APPLIED and event.result is not None:
+        if ended.outcome is ProposalOutcome.APPLIED and event.result is not None:
             self._waits[subject] = _Wait(Monotonic(now + BACKOFF_S), event.result.applied.index, 0)
         else:
             before = self._waits.get(subject)
@@ -187,9 +187,9 @@ class InFlight(Generic[Subject]):
 
 def _read(subject: Subject, result: command_pb2.CommandResult | None, error: CoordinatorError | None) -> Ended[Subject]:
     if error is not None or result is None:
-        definite = error is not None and error.DEFINITE
-        return Ended(subject, Outcome.NOT_APPLIED if definite else Outcome.UNKNOWN, str(error or "no result"))
+        outcome = ProposalOutcome.NOT_APPLIED if error is not None and error.DEFINITE else ProposalOutcome.UNKNOWN
+        return Ended(subject, outcome, str(error or "no result"))
     if result.HasField("applied"):
-        return Ended(subject, Outcome.APPLIED)
+        return Ended(subject, ProposalOutcome.APPLIED)
     stale = result.refusal.code == command_pb2.REFUSAL_CODE_STALE
-    return Ended(subject, Outcome.STALE if stale else Outcome.REFUSED, result.refusal.message)
+    return Ended(subject, ProposalOutcome.STALE if stale else ProposalOutcome.REFUSED, result.refusal.message)

@@ -63,7 +63,7 @@ class Timers(Generic[Subject]):
         return self._heap[0][0] if self._heap else None
 
 
-class Batcher(Generic[Subject]):
+class SubjectBatcher(Generic[Subject]):
     """Collects subjects into a batch that is due `wait_s` after the first was added."""
 
     def __init__(self, wait_s: float) -> None:

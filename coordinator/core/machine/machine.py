@@ -28,7 +28,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import LogRecord, WallMs
 from coordinator.common.model.errors import RefusalReason, Refused, UpgradeRequired
-from coordinator.core.machine import losses, masters, moves, nodes, ranges, recovery, restoring, split_merge
+from coordinator.core.machine import failover, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import Handler, MachinePart, machine_parts
 from coordinator.core.machine.replica_count import follow_workers
@@ -89,8 +89,8 @@ _VERSION_1: dict[str, Handler] = {
     "finish_split_merge": split_merge.finish_split_merge,
     "finish_restore": restoring.finish_restore,
     "initialize_shards": moves.initialize_shards,
-    "drop_replica": losses.drop_replica,
-    "release_shard": losses.release_shard,
+    "drop_replica": failover.drop_replica,
+    "release_shard": failover.release_shard,
     "recover_shard": recovery.recover_shard,
     "record_forks": recovery.record_forks,
     "admit_master": masters.admit_master,

@@ -1,6 +1,6 @@
 """Commands that advance moves and make planned changes to replica sets.
 
-Failures are handled in losses.py, splits and merges in split_merge.py.
+Failures are handled in failover.py, splits and merges in split_merge.py.
 
 Every change to a replica set increases the shard's epoch (`Draft.next_epoch`), and every command checks the epoch that
 it was based on. This is the compare-and-set on the configuration number in PacificA, section 4.2.

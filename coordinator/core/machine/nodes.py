@@ -14,8 +14,8 @@ from coordinator.common.model import NEVER_MS, LostPrimary, Node, NodeState
 from coordinator.common.model.codec import node_from_proto
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.failover import Loss, lose_replicas, skip_reserved_epochs
 from coordinator.core.machine.feature import machine_parts
-from coordinator.core.machine.losses import Loss, lose_replicas, skip_reserved_epochs
 from coordinator.core.machine.moves import without_name
 from coordinator.core.machine.quarantine import retract_loss
 from coordinator.core.machine.shard_index import shards_naming

@@ -1,4 +1,4 @@
-"""Tell a routine restart from a failure, so that the status and the alerts stay quiet during one."""
+"""Distinguish a routine restart from a failure, so that a restart causes no warnings or alerts."""
 
 from __future__ import annotations
 

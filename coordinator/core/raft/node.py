@@ -35,8 +35,8 @@ from coordinator.core.raft.protocol.proposals import Proposals
 from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.core.raft.stats import RaftStats
 from coordinator.core.raft.storage.files import DiskFailed
-from coordinator.core.raft.storage.identity import Identity
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.identity import DiskIdentity
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.peers import PeerTransport
@@ -50,7 +50,7 @@ class Components:
 
     executor: Executor
     """Runs snapshot I/O, one operation at a time."""
-    journal: Journal
+    journal: RaftLog
     voter_identity: VoterIdentity
     consensus: Consensus
 
@@ -65,9 +65,9 @@ class Factories:
 
     executor: Callable[[str], Executor] = _executor
     """Takes the thread name."""
-    identity: Callable[[Path], Identity] = Identity
+    identity: Callable[[Path], DiskIdentity] = DiskIdentity
     snapshots: Callable[..., SnapshotStore] = SnapshotStore
-    journal: Callable[[Path, str], Journal] = Journal
+    journal: Callable[[Path, str], RaftLog] = RaftLog
     consensus: Callable[..., Consensus] = Consensus
 
 
@@ -301,7 +301,7 @@ class RaftNode:
     @property
     def lateness(self) -> Lateness:
         """How late this master's timers fire."""
-        return self._consensus.patience.lateness if self._consensus else Lateness()
+        return self._consensus.adaptive_timeout.lateness if self._consensus else Lateness()
 
     def sync_s(self) -> float:
         """Return the total time that the event loop has spent syncing the journal."""
@@ -425,7 +425,7 @@ class RaftNode:
         self._set_timer(self._consensus.tick_delay_s)
         if line := self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()):
             log.warning("%s: %s", self.self_id, line)
-        self._transport.check(self._loop.time(), self._consensus.patience.slowdown(now_s()))
+        self._transport.check(self._loop.time(), self._consensus.adaptive_timeout.slowdown(now_s()))
         self._proposals.prune()
         self._schedule_step()
 

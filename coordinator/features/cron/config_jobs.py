@@ -14,7 +14,7 @@ from itertools import islice
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
-from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.machine.state import State
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS
@@ -46,9 +46,9 @@ class ConfigJobsControl:
             self._state = event.state
         elif isinstance(event, ProposalEnded) and (ended := self._proposals.end(now, event)) and self._todo:
             job_id = ended.subject.removeprefix("job/")
-            if ended.outcome is Outcome.REFUSED:
+            if ended.outcome is ProposalOutcome.REFUSED:
                 self._problems.append(f"cron job {job_id} of the configuration was refused: {ended.reason}")
-            if ended.outcome in (Outcome.APPLIED, Outcome.REFUSED):
+            if ended.outcome in (ProposalOutcome.APPLIED, ProposalOutcome.REFUSED):
                 del self._todo[job_id]
         return self.on_advance(now, wall)
 

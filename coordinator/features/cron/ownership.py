@@ -10,7 +10,7 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.core.control.interface import Applied, Event, ProposalEnded, Step, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
-from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import Change, NodeChanged, SettingsChanged, State
 from coordinator.core.placement.planner import Planner, placement_inputs
@@ -54,7 +54,7 @@ class OwnershipControl:
                 self._schedule(now)
         elif isinstance(event, ProposalEnded):
             ended = self._proposals.end(now, event)
-            if ended is not None and ended.outcome is not Outcome.APPLIED:
+            if ended is not None and ended.outcome is not ProposalOutcome.APPLIED:
                 self._schedule(now)
         return self.on_advance(now, wall)
 

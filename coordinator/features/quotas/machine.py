@@ -10,7 +10,7 @@ from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged
 from coordinator.core.machine.table import Table
 from coordinator.features.quotas.model import CONSUMABLES, LIMITS, check_amounts, check_choice, format_amount
-from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS, Policy, Rule, Subject
+from coordinator.features.quotas.policy import BASE_ALLOCATION, PROFILES, SCOPES, TIERS, QuotaRules, Rule, Subject
 
 RULES_MAX = 10_000
 """Every instance holds the whole table."""
@@ -69,7 +69,7 @@ def check_rule(rule: QuotaRule) -> None:
 def _check_effective_limits(draft: Draft, subject: Subject) -> None:
     """Refuse limits that would have no effect, or would leave an instance nothing for its users."""
     rules = RULES.of(draft)
-    policy = Policy(rules[each] for each in (subject, *map(Subject, SCOPES)) if each in rules)
+    policy = QuotaRules(rules[each] for each in (subject, *map(Subject, SCOPES)) if each in rules)
     limits, own = policy.limits(subject), dict(rules.get(subject, Rule(subject)).limits)
     for name in CONSUMABLES:
         if f"{name}_burst" in limits and f"{name}_per_min" not in {**limits, **own}:

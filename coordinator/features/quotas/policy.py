@@ -97,7 +97,7 @@ class Rule:
 _NO_RULE = Rule(CLUSTER)
 
 
-class Policy:
+class QuotaRules:
     """An immutable view of all rules. Its size does not depend on how many users it is asked about."""
 
     def __init__(self, rules: Iterable[Rule] = ()) -> None:

@@ -9,7 +9,7 @@ from coordinator.api.v1.quota_pb2 import GetQuotaPolicyRequest, GetQuotaPolicyRe
 from coordinator.common.model.errors import CoordinatorError, Unreachable
 from coordinator.common.rpc.digests import QUOTA_POLICY, LeaderDigests
 from coordinator.common.rpc.table_cache import TableCache
-from coordinator.features.quotas.policy import Policy, Rule
+from coordinator.features.quotas.policy import QuotaRules, Rule
 
 POLL_S = 2.0
 
@@ -22,14 +22,14 @@ class PolicyCache(TableCache):
     ) -> None:
         super().__init__(QUOTA_POLICY, digests, interval_s=POLL_S)
         self._get_policy = fetch
-        self._policy = Policy()
+        self._policy = QuotaRules()
 
-    def latest(self) -> Policy:
+    def latest(self) -> QuotaRules:
         """Return the cached policy, which is the default one before the first fetch."""
         self.start_polling()
         return self._policy
 
-    async def get(self) -> Policy:
+    async def get(self) -> QuotaRules:
         """Return the cached policy. Raises Unreachable if it has never been fetched and cannot be now."""
         if not self._digest:
             await self.refresh()
@@ -52,4 +52,4 @@ class PolicyCache(TableCache):
             # Without a leader, old rules are better than none.
             response = await self._get_policy(GetQuotaPolicyRequest(consistency=CONSISTENCY_STALE))
         if response.digest != self._digest:
-            self._digest, self._policy = response.digest, Policy(map(Rule.from_proto, response.rules))
+            self._digest, self._policy = response.digest, QuotaRules(map(Rule.from_proto, response.rules))

@@ -1,4 +1,4 @@
-"""What model calls have used: sums from the usage history. Pure."""
+"""Sum the tokens and costs of model calls from the usage history. Pure."""
 
 from __future__ import annotations
 

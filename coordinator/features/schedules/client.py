@@ -33,7 +33,7 @@ class AsyncSchedulesClient(Namespace):
     _token = ""
 
     def on_behalf_of(self, token: str) -> Self:
-        """Return a view whose calls have only a bearer token's authority.
+        """Return a view whose calls have only a bearer token's permissions.
 
         Args:
             token: The token's secret.

@@ -1,4 +1,4 @@
-"""Give the schedules of a loop the times of its cron job. Pure.
+"""Derive each user's schedule for a loop from the loop's cron job. Pure.
 
 A user enables a loop with a schedule that is named after the task and has no times of its own. The catalog tells every
 owner the jobs' times, so the runs need no message from the job, and have the guarantees of any schedule.

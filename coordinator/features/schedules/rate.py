@@ -26,7 +26,7 @@ def runs_per_minute(definition: bytes) -> float:
     except DecodeError:
         return 0
     runs = 60_000 / timing.every_ms if timing.every_ms else _cron_runs(timing.cron[: parser.EXPRESSION_LENGTH_MAX])
-    return runs if runs > 1 and not timing.is_loop else 0  # An operator sets the pace of a loop.
+    return runs if runs > 1 and not timing.is_loop else 0  # An operator sets the rate of a loop.
 
 
 @lru_cache(maxsize=4_096)

@@ -34,7 +34,7 @@ from coordinator.api.v1.catalog_pb2 import (
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.options import check_id
-from coordinator.common.tls.terms import allows_pool
+from coordinator.common.tls.constraints import allows_pool
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
@@ -148,8 +148,8 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
         # A second process with the same id must not displace the first. After a crash, the refusal lasts only until the
         # new process has opened its session.
         raise Refused(RefusalReason.STALE, f"another process is still registered as worker {node.id}")
-    if command.HasField("terms"):
-        check_ownership(app, command.terms, TASKS.of(draft), PIPELINES.of(draft))
+    if command.HasField("constraints"):
+        check_ownership(app, command.constraints, TASKS.of(draft), PIPELINES.of(draft))
     before = _pools_by_name(draft)
     for task in app.tasks:
         PIPELINES.delete(draft, task.name)
@@ -158,7 +158,7 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
         TASKS.delete(draft, pipeline.name)
         PIPELINES.put(draft, copy(pipeline))
     _check_definitions(draft)
-    if command.HasField("terms") and not command.terms.holds_shards:
+    if command.HasField("constraints") and not command.constraints.holds_shards:
         check_pool_sizes(app, TASKS.of(draft), PIPELINES.of(draft))
     for pool in pool_names(app):
         if pool not in POOLS.of(draft):
@@ -166,10 +166,10 @@ def _register_app(draft: Draft, command: RegisterApp) -> None:
     INSTANCES.put(draft, copy(app.instance))
     # A new version can drop a whole pool, which then has no instance. Detect that by comparing this worker's previous
     # registration with its new one.
-    terms = command.terms if command.HasField("terms") else None
+    constraints = command.constraints if command.HasField("constraints") else None
     dropped = {before[name] for name in current.definition_digests if name in before} if current else set()
     dropped -= set(pool_names(app))
-    _delete_abandoned(draft, ((app.instance.app, pool) for pool in dropped if allows_pool(terms, pool)))
+    _delete_abandoned(draft, ((app.instance.app, pool) for pool in dropped if allows_pool(constraints, pool)))
     if draft.changes:
         slots = ", ".join(f"{pool}={count}" for pool, count in sorted(app.instance.slots.items()))
         draft.record("app", app.instance.id, f"registered {app.instance.app} (slots: {slots or 'none'})")

@@ -1,6 +1,6 @@
 """Decide which definitions a worker may register, and which ones stay in the catalog. Pure.
 
-A worker is limited to the pools in its terms (common/tls/terms.py). A pipeline belongs to its first stage's pool.
+A worker is limited to the pools in its constraints (tls/constraints.py). A pipeline belongs to its first stage's pool.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog, PipelineDefinition, RegisterAppRequest, TaskDefinition
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
-from coordinator.common.tls.terms import allows_pool
+from coordinator.common.tls.constraints import allows_pool
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 
 Tasks = Mapping[str, TaskDefinition]
@@ -42,10 +42,11 @@ def require_cross_user_caller(name: str, stages: Iterable[TaskDefinition], pool:
         )
 
 
-def require_webhooks(instance_id: str, terms: WorkerTerms | None, settings: TaskSettings) -> None:
+def require_webhooks(instance_id: str, constraints: WorkerConstraints | None, settings: TaskSettings) -> None:
     """Raise Forbidden unless an instance may submit webhook tasks, which needs a pool with `cross_user_instances`."""
-    if not terms or not any(pool.cross_user_instances and allows_pool(terms, pool.name) for pool in settings.pools):
-        pool_name = terms.pools[0] if terms and terms.pools else "NAME"
+    trusted = (pool.name for pool in settings.pools if pool.cross_user_instances)
+    if not constraints or not any(allows_pool(constraints, name) for name in trusted):
+        pool_name = constraints.pools[0] if constraints and constraints.pools else "NAME"
         raise Forbidden(
             f"stateless instance {instance_id} may not submit the tasks of webhooks, which can be for any user; serve "
             f"them on shard workers, or set tasks.pools.{pool_name}.cross_user_instances = true and restart the "
@@ -84,17 +85,17 @@ def require_names(app: RegisterAppRequest, known: Tasks, settings: TaskSettings)
 
 
 def check_ownership(
-    app: RegisterAppRequest, terms: WorkerTerms, tasks: Tasks, pipelines: Mapping[str, PipelineDefinition]
+    app: RegisterAppRequest, constraints: WorkerConstraints, tasks: Tasks, pipelines: Mapping[str, PipelineDefinition]
 ) -> None:
-    """Raise Refused if a registration would create, change or move a definition of a pool outside the terms."""
+    """Raise Refused if a registration would create, change or move a definition of a pool outside the constraints."""
     merged = {**tasks, **{task.name: task for task in app.tasks}}
     definitions: list[TaskDefinition | PipelineDefinition] = [*app.tasks, *app.pipelines]
     for definition in definitions:
         name, new = definition.name, _pool_of(definition, merged)
         old = _pool_of(tasks.get(name) or pipelines.get(name), tasks) or new
-        # An instance may move a name between pools only if its terms list both. Unrestricted terms are not enough.
-        may_move = old == new or terms.holds_shards or terms.pools
-        if new and not (may_move and allows_pool(terms, old) and allows_pool(terms, new)):
+        # An instance may move a name between pools only if its constraints list both. Allowing all pools is not enough.
+        may_move = old == new or constraints.holds_shards or constraints.pools
+        if new and not (may_move and allows_pool(constraints, old) and allows_pool(constraints, new)):
             advice = f"; to move it, run `clusterctl tasks undefine {name}` first" if old != new else ""
             problem = f"worker {app.instance.id} may not register {name!r}, which belongs to pool {old}{advice}"
             raise Refused(RefusalReason.PRECONDITION, problem)
@@ -112,8 +113,8 @@ def check_pool_sizes(app: RegisterAppRequest, tasks: Tasks, pipelines: Mapping[s
             raise Refused(RefusalReason.PRECONDITION, f"{problem}; delete old ones with `clusterctl tasks undefine`")
 
 
-def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -> RegisterAppRequest:
-    """Return the part of an app that this worker registers: the definitions of the pools that its terms allow.
+def own_part(app: RegisterAppRequest, constraints: WorkerConstraints | None, known: Tasks) -> RegisterAppRequest:
+    """Return the part of an app that this worker registers: the definitions of the pools that its constraints allow.
 
     A pipeline is left out until its stages in other pools are in `known`. A stateless instance also leaves out the
     cross_user tasks and pipelines of the pools that it does not serve.
@@ -121,9 +122,9 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
     tasks = {
         task.name: task
         for task in app.tasks
-        if allows_pool(terms, task.pool)
+        if allows_pool(constraints, task.pool)
         # An instance needs no permission for the cross_user tasks of a pool that it does not serve.
-        if terms is None or terms.holds_shards or not task.cross_user or task.pool in app.instance.slots
+        if constraints is None or constraints.holds_shards or not task.cross_user or task.pool in app.instance.slots
     }
     foreign = {task.name for task in app.tasks} - tasks.keys()
     pipelines = [
@@ -132,7 +133,7 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
         if not any(stage.task in foreign for stage in pipeline.stages[:1])
         and all(stage.task in known for stage in pipeline.stages if stage.task in foreign)
     ]
-    if terms is not None and not terms.holds_shards:  # The same holds for pipelines with such a stage.
+    if constraints is not None and not constraints.holds_shards:  # The same holds for pipelines with such a stage.
         merged = {**known, **tasks}
         pipelines = [
             pipeline
@@ -148,9 +149,9 @@ def own_part(app: RegisterAppRequest, terms: WorkerTerms | None, known: Tasks) -
     return part
 
 
-def changed_pools(app: RegisterAppRequest, terms: WorkerTerms | None, catalog: Catalog) -> list[str]:
+def changed_pools(app: RegisterAppRequest, constraints: WorkerConstraints | None, catalog: Catalog) -> list[str]:
     """Return the pools whose definitions this registration could change, among those that already have tasks."""
-    part = own_part(app, terms, catalog.tasks)
+    part = own_part(app, constraints, catalog.tasks)
     merged = {**catalog.tasks, **{task.name: task for task in part.tasks}}
     old: dict[str, TaskDefinition | PipelineDefinition] = {**catalog.tasks, **catalog.pipelines}
     new: list[TaskDefinition | PipelineDefinition] = [*part.tasks, *part.pipelines]
@@ -160,7 +161,8 @@ def changed_pools(app: RegisterAppRequest, terms: WorkerTerms | None, catalog: C
     pools = {_pool_of(old.get(each.name), catalog.tasks) for each in changed + removed}
     if changed:  # A name in a new pool also counts as a change to the pools that the instance serves.
         pools.update(app.instance.slots, (_pool_of(each, merged) for each in changed))
-    return sorted(pool for pool in pools & {task.pool for task in catalog.tasks.values()} if allows_pool(terms, pool))
+    pools &= {task.pool for task in catalog.tasks.values()}
+    return sorted(pool for pool in pools if allows_pool(constraints, pool))
 
 
 def abandoned_names(

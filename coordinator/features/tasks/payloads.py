@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any, NoReturn
 
-from coordinator.features.tasks.pacing import Pace, current_pace
+from coordinator.features.tasks.json_budget import JsonBudget, current_json_budget
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _LONG_BITS = 256
@@ -40,13 +40,13 @@ def to_plain(value: object, *, converts_keys: bool = False, unknown: Callable[[o
         converts_keys: Turn dictionary keys into strings, because a type hint will restore them. A model always may.
         unknown: Returns the replacement for a part that has no JSON form. By default, it raises ValueError.
     """
-    return _Converter(unknown, current_pace.get()).convert(value, converts_keys)
+    return _Converter(unknown, current_json_budget.get()).convert(value, converts_keys)
 
 
 @dataclasses.dataclass
 class _Converter:
     unknown: Callable[[object], Any]
-    pace: Pace | None
+    budget: JsonBudget | None
     own_forms: int = 0
     """The number of values, such as bytes and sets, that were converted differently than pydantic would."""
 
@@ -93,8 +93,8 @@ class _Converter:
         return self.unknown(value)
 
     def _spend(self, items: int) -> None:
-        if self.pace:
-            self.pace.spend(items)
+        if self.budget:
+            self.budget.spend(items)
 
     def _model(self, model: Any) -> Any:
         """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""

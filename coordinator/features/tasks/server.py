@@ -12,8 +12,8 @@ from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_Cata
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.rpc import digests
-from coordinator.common.tls.interceptor import caller_of, terms_of_caller
-from coordinator.common.tls.terms import allows_gateway, require_pools
+from coordinator.common.tls.constraints import allows_gateway, require_pools
+from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
 from coordinator.features.tasks import catalog
@@ -79,20 +79,20 @@ class CatalogService(CatalogServiceServicer):
         catalog.check_registration(request)  # Keeps oversized requests out of the log.
         if (caller := caller_of(context)) and caller.id != request.instance.id:
             raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")
-        require_pools(request.instance.id, catalog.pool_names(request), terms := terms_of_caller(context))
-        if terms is not None and not terms.holds_shards:
+        require_pools(request.instance.id, catalog.pool_names(request), constraints := constraints_of_caller(context))
+        if constraints is not None and not constraints.holds_shards:
             for task in request.tasks:
                 require_cross_user(request.instance.id, task, self._master.config.tasks.pool(task.pool))
             state = await self._master.read(cluster_pb2.CONSISTENCY_STALE, context)
             require_names(request, catalog.TASKS.of(state), self._master.config.tasks)
             require_stages(request, catalog.TASKS.of(state), self._master.config.tasks)
-        if request.instance.gateway_address and not allows_gateway(terms):
+        if request.instance.gateway_address and not allows_gateway(constraints):
             advice = "get a join token or certificate with --gateway"
             raise Forbidden(f"instance {request.instance.id} may not register an HTTP gateway; {advice}")
         await self._wait_for_session(request.instance, context)
         if request.unless_healthy_pools:
             await self._require_no_healthy_peer(request, context)
-        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, terms=terms))
+        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, constraints=constraints))
         try:
             await self._master.submit(command, request.request_id, context)
         except Refused as error:

@@ -1,4 +1,4 @@
-"""Share information between the dispatchers, through the leader.
+"""Exchange usage reports between the dispatchers, through the leader.
 
 Each dispatcher reports in its heartbeat how much it uses of the limits that all dispatchers share. The lease grant that
 it gets back has the other dispatchers' total, and the workers that are suspect, down or unable to reach it.

@@ -27,7 +27,7 @@ class File(NamedTuple):
 
 
 class ThreadCalls:
-    """Has the router's authority. Methods raise Refused for a thread that does not exist, and the router's errors."""
+    """Has the router's permissions. Methods raise Refused for an unknown thread, and the router's errors."""
 
     def __init__(self, router: TaskRouter, user: str) -> None:
         check_key(user, "user")

@@ -1,4 +1,4 @@
-"""Turn the drafts and messages of a followed thread into additions to what a reader has been shown. Pure."""
+"""Convert the drafts and messages of a followed thread to incremental updates for a reader. Pure."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from coordinator.common.rpc.workers import WorkerLink
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.users.file import Record, Writer, encode_data
+from coordinator.features.users.file import ExportWriter, Record, encode_data
 from coordinator.features.users.model import Contents
 
 ATTEMPTS = 3
@@ -43,7 +43,7 @@ async def export(connection: Connection, user: str, path: Path) -> Contents:
 
 
 async def _write(connection: Connection, user: str, path: Path) -> Contents:
-    contents, writer = Contents(), await asyncio.to_thread(Writer, path, user)
+    contents, writer = Contents(), await asyncio.to_thread(ExportWriter, path, user)
     is_empty = True
     try:
         async with aclosing(_records(connection, user)) as batches:

@@ -51,7 +51,7 @@ def decode_data(data: str | dict[str, str]) -> bytes:
     return data.encode() if isinstance(data, str) else base64.b64decode(data["base64"], validate=True)
 
 
-class Writer:
+class ExportWriter:
     """Writes a file that only its owner can read. It appears at `path` on `finish`. Methods raise OSError."""
 
     def __init__(self, path: Path, user: str) -> None:

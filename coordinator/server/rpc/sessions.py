@@ -22,15 +22,15 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.send_queue import SendQueue
 from coordinator.common.tls import audit
-from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.control import interface
 from coordinator.core.machine.state import State
-from coordinator.server.rpc.session_terms import check_hello, confine_report
+from coordinator.server.rpc.session_constraints import check_hello, confine_report
 
 PROTOCOL_VERSION = 2
 OUTGOING_MAX = 4_096
@@ -45,7 +45,7 @@ EventSink = Callable[[interface.Event], None]
 AssignmentOf = Callable[[str], session_pb2.Assignment]
 
 
-class Session:
+class SessionSender:
     """The send side of one worker's stream."""
 
     def __init__(self, number: int, node_id: str) -> None:
@@ -116,7 +116,7 @@ class SessionHub:
     """This master's open sessions. It accepts workers only while a LeaderDriver is attached."""
 
     def __init__(self) -> None:
-        self._sessions: dict[int, Session] = {}
+        self._sessions: dict[int, SessionSender] = {}
         self._numbers_by_node: dict[str, list[int]] = {}
         """Session numbers by worker, oldest first. Two processes may claim one id until the controllers reject one."""
         self._last_number = 0
@@ -156,23 +156,23 @@ class SessionHub:
         self._sessions.clear()
         self._numbers_by_node.clear()
 
-    def begin(self, hello: session_pb2.Hello) -> Session | None:
+    def begin(self, hello: session_pb2.Hello) -> SessionSender | None:
         """Open a session for a validated Hello. Returns None if the hub is detached."""
         if self._sink is None:
             return None
         self._last_number += 1
-        session = Session(self._last_number, hello.node.id)
+        session = SessionSender(self._last_number, hello.node.id)
         self._sessions[session.number] = session
         self._numbers_by_node.setdefault(session.node_id, []).append(session.number)
         self._sink(interface.SessionOpened(session.number, hello))
         return session
 
-    def report(self, session: Session, event: interface.Event) -> None:
+    def report(self, session: SessionSender, event: interface.Event) -> None:
         """Deliver a session's event, unless the session was closed or detached."""
         if self._sink is not None and session.number in self._sessions:
             self._sink(event)
 
-    def finish(self, session: Session) -> None:
+    def finish(self, session: SessionSender) -> None:
         """Remove a session whose stream has ended, and emit SessionClosed."""
         if self._sessions.pop(session.number, None) is None:
             return
@@ -249,8 +249,8 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if caller is not None and caller.id != hello.node.id:
             _log.warning("session of worker %r refused: its certificate belongs to %s", hello.node.id, caller.uri)
             raise Forbidden(f"{caller.uri} may not open a session as worker {hello.node.id!r}, only as {caller.id!r}")
-        terms = terms_of_caller(context)
-        problem = self._check_hello(hello) or self._check_terms(hello, terms, context.peer())
+        constraints = constraints_of_caller(context)
+        problem = self._check_hello(hello) or self._check_constraints(hello, constraints, context.peer())
         if problem:
             _log.warning("session of worker %r refused: %s", hello.node.id, problem)
             farewell = session_pb2.Farewell(reason=problem, final=True)
@@ -261,15 +261,15 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             lost = session_pb2.Redirect(reason="this master lost leadership")
             await context.write(session_pb2.OpenResponse(redirect=lost))
             return
-        await self._run(session, request_iterator, context, terms)
+        await self._run(session, request_iterator, context, constraints)
 
-    def _check_terms(self, hello: session_pb2.Hello, terms: WorkerTerms | None, address: str) -> str:
-        """Return why a Hello violates the worker's terms, or an empty string. A violation is audited."""
+    def _check_constraints(self, hello: session_pb2.Hello, constraints: WorkerConstraints | None, address: str) -> str:
+        """Return why a Hello violates the worker's constraints, or an empty string. A violation is audited."""
         try:
-            if terms is not None:
-                check_hello(hello, terms, self._state())
+            if constraints is not None:
+                check_hello(hello, constraints, self._state())
         except Forbidden as error:
-            role = "worker" if terms and terms.holds_shards else "instance"
+            role = "worker" if constraints and constraints.holds_shards else "instance"
             audit.refused(f"{role}/{hello.node.id}", "SessionService/Open", str(error), address)
             return str(error)
         return ""
@@ -294,14 +294,14 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
 
     async def _run(
         self,
-        session: Session,
+        session: SessionSender,
         request_iterator: AsyncIterator[session_pb2.OpenRequest],
         context: aio.ServicerContext[session_pb2.OpenRequest, session_pb2.OpenResponse],
-        terms: WorkerTerms | None,
+        constraints: WorkerConstraints | None,
     ) -> None:
         """Relay messages in both directions until either side ends the stream."""
         writer = asyncio.create_task(session.pump(context.write, self._hub.assignment, self._budget))
-        reader = asyncio.create_task(self._read(session, request_iterator, terms))
+        reader = asyncio.create_task(self._read(session, request_iterator, constraints))
         overflowed = asyncio.create_task(session.overflowed.wait())
         tasks: tuple[asyncio.Task[Any], ...] = (writer, reader, overflowed)
         try:
@@ -320,10 +320,13 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             )
 
     async def _read(
-        self, session: Session, request_iterator: AsyncIterator[session_pb2.OpenRequest], terms: WorkerTerms | None
+        self,
+        session: SessionSender,
+        request_iterator: AsyncIterator[session_pb2.OpenRequest],
+        constraints: WorkerConstraints | None,
     ) -> None:
         async for request in request_iterator:
-            event = _to_event(session, request) if terms is None or confine_report(request, terms) else None
+            event = _to_event(session, request) if constraints is None or confine_report(request, constraints) else None
             if event is not None:
                 self._hub.report(session, event)
             await self._budget.wait()
@@ -342,7 +345,7 @@ async def _read_hello(request_iterator: AsyncIterator[session_pb2.OpenRequest]) 
     return request.hello
 
 
-def _to_event(session: Session, request: session_pb2.OpenRequest) -> interface.Event | None:
+def _to_event(session: SessionSender, request: session_pb2.OpenRequest) -> interface.Event | None:
     """Convert a message to a controller event. Returns None for a message type from a newer release."""
     number, node_id = session.number, session.node_id
     match request.WhichOneof("message"):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.ui.cache import SLOW_REFRESH_S
-from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 
 async def _alerts(view: View) -> Context:
@@ -29,7 +29,7 @@ async def _unsilence(view: View) -> Done:
     return Done("Silence ended.")
 
 
-PAGES = [Page("/alerts", "AlertService/ListAlerts", "alerts.html", _alerts)]
+PAGES = [PageRoute("/alerts", "AlertService/ListAlerts", "alerts.html", _alerts)]
 ACTIONS = [
     Action("silence", "AlertService/CreateSilence", _silence),
     Action("unsilence", "AlertService/DeleteSilence", _unsilence),

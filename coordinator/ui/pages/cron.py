@@ -8,7 +8,7 @@ from coordinator.api.records import Launch
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.ui.period import read_period
-from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 LAUNCHES_READ = 500
 OUTPUT_BYTES_MAX = 64 << 10
@@ -74,8 +74,8 @@ async def _set_paused(view: View) -> Done:
 
 
 PAGES = [
-    Page("/cron", "CronService/ListLaunches", "cron.html", _jobs),
-    Page("/cron/{job}/{time}", "LaunchService/ReadOutput", "run.html", _run),
+    PageRoute("/cron", "CronService/ListLaunches", "cron.html", _jobs),
+    PageRoute("/cron/{job}/{time}", "LaunchService/ReadOutput", "run.html", _run),
 ]
 ACTIONS = [
     Action("trigger", "CronService/TriggerJob", _trigger),

@@ -6,7 +6,7 @@ from coordinator.api.records import Event
 from coordinator.cli.events import KINDS
 from coordinator.client import AsyncClusterClient
 from coordinator.ui.period import read_period
-from coordinator.ui.routing import Context, Page, View
+from coordinator.ui.routing import Context, PageRoute, View
 
 EVENTS_READ = 500
 
@@ -30,4 +30,4 @@ async def _events(view: View) -> Context:
     return {"events": matching, "kinds": KINDS, "searched": EVENTS_READ}
 
 
-PAGES = [Page("/events", "ClusterService/StreamEvents", "events.html", _events)]
+PAGES = [PageRoute("/events", "ClusterService/StreamEvents", "events.html", _events)]

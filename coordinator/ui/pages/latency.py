@@ -10,7 +10,7 @@ from coordinator.features.monitoring.registry import LATENCIES
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import percentile_figure
 from coordinator.ui.period import Period, read_period
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 
 POINTS_MAX = 150
 
@@ -45,4 +45,4 @@ async def _latency(view: View) -> Context:
     return context | {"titles": LATENCIES, "figures": figures}
 
 
-PAGES = [Page("/latency", "MetricsService/GetLatency", "latency.html", _latency)]
+PAGES = [PageRoute("/latency", "MetricsService/GetLatency", "latency.html", _latency)]

@@ -15,7 +15,7 @@ from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.pages.latency import read_latency
 from coordinator.ui.period import read_period
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 from coordinator.ui.security import STATUS
 
 DECISIONS_BY_KIND = {"scale": 3, "remediation": 2, "alert": 2, "node": 2, "move": 1, "master": 1, "settings": 1}
@@ -76,4 +76,4 @@ async def _overview(view: View) -> Context:
     }
 
 
-PAGES = [Page("/", STATUS, "overview.html", _overview)]
+PAGES = [PageRoute("/", STATUS, "overview.html", _overview)]

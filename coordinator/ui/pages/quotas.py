@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.features.quotas.cli.commands import TOP_COUNTERS, rule_settings, scope_label
 from coordinator.features.quotas.model import RANKED, SHOWN, check_choice, has_counter
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 
 
 async def _quotas(view: View) -> Context:
@@ -25,4 +25,4 @@ async def _quotas(view: View) -> Context:
     }
 
 
-PAGES = [Page("/quotas", "QuotaService/GetQuotaUsage", "quotas.html", _quotas)]
+PAGES = [PageRoute("/quotas", "QuotaService/GetQuotaUsage", "quotas.html", _quotas)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.features.tasks.router import describe_silent
-from coordinator.ui.routing import Action, Context, Done, Page, View
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View
 
 PAGE_ROWS = 50
 
@@ -24,5 +24,5 @@ async def _restart(view: View) -> Done:
     return Done("Restarting the resident.")
 
 
-PAGES = [Page("/residents", "TaskService/ListResidents", "residents.html", _residents)]
+PAGES = [PageRoute("/residents", "TaskService/ListResidents", "residents.html", _residents)]
 ACTIONS = [Action("restart-resident", "TaskService/RestartResident", _restart)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.features.monitoring.capacity import PEAK_FACTOR
 from coordinator.ui.charts import FORECAST_AHEAD_MS, read_history, scaling_figure
 from coordinator.ui.period import read_period
-from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 PLAN_REFRESH_S = 60.0
 """A plan reads a day of history."""
@@ -60,7 +60,7 @@ async def _set_paused(view: View) -> Done:
     return Done(f"{'Paused' if paused else 'Resumed'} the autoscaling of {view.text('pool')}.")
 
 
-PAGES = [Page("/scaling", "ScalingService/GetScalingStatus", "scaling.html", _scaling)]
+PAGES = [PageRoute("/scaling", "ScalingService/GetScalingStatus", "scaling.html", _scaling)]
 ACTIONS = [
     Action("set-size", "ScalingService/SetPoolSize", _set_size),
     Action("pause-scaling", "ScalingService/SetScalingPaused", _set_paused),

@@ -17,7 +17,7 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
-from coordinator.ui.routing import Context, Page, View
+from coordinator.ui.routing import Context, PageRoute, View
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
 
 T = TypeVar("T")
@@ -155,6 +155,6 @@ async def _step(view: View) -> Context:
 
 
 PAGES = [
-    Page("/tasks/{id}", "TaskService/ReadJournal", "task.html", _task),
-    Page("/tasks/{id}/steps/{index}", "TaskService/ReadJournal", "step.html", _step),
+    PageRoute("/tasks/{id}", "TaskService/ReadJournal", "task.html", _task),
+    PageRoute("/tasks/{id}/steps/{index}", "TaskService/ReadJournal", "step.html", _step),
 ]

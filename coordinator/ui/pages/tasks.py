@@ -12,7 +12,7 @@ from coordinator.features.tasks.summary import QueueSummary
 from coordinator.features.tasks.waits import parse_value
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.period import read_period
-from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 SUBMIT = "TaskService/SubmitTasks"
 TASKS_READ = 100
@@ -95,8 +95,8 @@ async def _replay(view: View) -> Done:
 
 
 PAGES = [
-    Page("/tasks", "TaskService/ListTasks", "tasks.html", _tasks),
-    Page("/tasks/new", SUBMIT, "submit.html", _form),
+    PageRoute("/tasks", "TaskService/ListTasks", "tasks.html", _tasks),
+    PageRoute("/tasks/new", SUBMIT, "submit.html", _form),
 ]
 ACTIONS = [
     Action("submit", SUBMIT, _submit),

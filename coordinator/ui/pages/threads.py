@@ -9,7 +9,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.waits import parse_value
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.formatting import activity, describe
-from coordinator.ui.routing import Action, Context, Done, Page, View
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View
 
 PATH = "/users/threads"
 PAGE_ROWS = 50
@@ -50,7 +50,7 @@ async def _delete(view: View) -> Done:
     return Done("Thread deleted.", f"{PATH}?{urlencode({'id': view.text('user')})}")
 
 
-PAGES = [Page(PATH, "TaskService/ReadThread", "threads.html", _threads)]
+PAGES = [PageRoute(PATH, "TaskService/ReadThread", "threads.html", _threads)]
 ACTIONS = [
     Action("post-message", "TaskService/SubmitTasks", _post),
     Action("answer", "TaskService/SignalTask", _answer),

@@ -11,7 +11,7 @@ from coordinator.features.quotas.cli.usage import notes, numbers
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import Figure
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 
 PERIOD_MONTHS = {"month": 1, "quarter": 3, "year": 12}
 """Whole months, for which the ledger has sums per user."""
@@ -86,4 +86,4 @@ def daily_figure(days: Sequence[UsageTotal], models: Sequence[str], first: date,
     }
 
 
-PAGES = [Page("/usage", "QuotaService/GetUsageHistory", "usage.html", _usage)]
+PAGES = [PageRoute("/usage", "QuotaService/GetUsageHistory", "usage.html", _usage)]

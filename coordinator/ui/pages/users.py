@@ -17,7 +17,7 @@ from coordinator.features.quotas.cli.usage import notes, numbers
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.pages.usage import charted_days, daily_figure
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 
 KEYS_READ = 15
 ENTRIES_READ = 20
@@ -124,4 +124,4 @@ async def _user(view: View) -> Context:
 
 
 # The id is in the query, because a browser would rewrite a path that ends with the user "..".
-PAGES = [Page("/users", "TaskService/ListTasks", "user.html", _user)]
+PAGES = [PageRoute("/users", "TaskService/ListTasks", "user.html", _user)]

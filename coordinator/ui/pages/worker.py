@@ -12,7 +12,7 @@ from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import Points, lines_figure
 from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.period import Period, read_period
-from coordinator.ui.routing import Context, Page, View, gather
+from coordinator.ui.routing import Context, PageRoute, View, gather
 
 TASKS_READ = 1_000
 CHARTS = {
@@ -77,4 +77,4 @@ async def _worker(view: View) -> Context:
     }
 
 
-PAGES = [Page("/workers/{id}", "ClusterService/ListNodes", "worker.html", _worker)]
+PAGES = [PageRoute("/workers/{id}", "ClusterService/ListNodes", "worker.html", _worker)]

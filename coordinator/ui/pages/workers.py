@@ -7,7 +7,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.features.tasks.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.ring import owner_paths
-from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
 
 DRAIN = "ClusterService/DrainNode"
 
@@ -61,7 +61,7 @@ async def _undrain(view: View) -> Done:
 
 
 PAGES = [
-    Page("/workers", "ClusterService/ListNodes", "workers.html", _workers),
-    Page("/workers/{id}/drain", DRAIN, "drain.html", _drain_plan),
+    PageRoute("/workers", "ClusterService/ListNodes", "workers.html", _workers),
+    PageRoute("/workers/{id}/drain", DRAIN, "drain.html", _drain_plan),
 ]
 ACTIONS = [Action("drain", DRAIN, _drain), Action("undrain", "ClusterService/UndrainNode", _undrain)]

@@ -24,9 +24,9 @@ from coordinator.common.runtime.windows.errors import os_errors
 from coordinator.windows.broker.policy import (
     COMMAND_TIMEOUT_S,
     DATA_BYTES_MAX,
+    BrokerPolicy,
     Command,
     Device,
-    Policy,
     Request,
     Response,
     fold_case,
@@ -36,7 +36,7 @@ _SHARE = win32file.FILE_SHARE_READ | win32file.FILE_SHARE_WRITE
 """Without FILE_SHARE_DELETE, nobody can rename the file while it is open."""
 
 
-def perform(policy: Policy, request: Request) -> Response:
+def perform(policy: BrokerPolicy, request: Request) -> Response:
     """Perform an authorized request. Raises Forbidden, OSError or psutil.Error."""
     with os_errors(request.target):
         match request.operation:

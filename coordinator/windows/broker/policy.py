@@ -96,7 +96,7 @@ class Device(_Model):
     input_bytes_max: Uint32 = 0
 
 
-class Policy(_Model):
+class BrokerPolicy(_Model):
     """Who may connect, and what they may do. Paths and keys include everything below them."""
 
     clients: tuple[str, ...] = (r"NT AUTHORITY\NetworkService",)
@@ -150,10 +150,10 @@ def describe_problems(error: ValidationError) -> list[str]:
     ]
 
 
-def parse_policy(content: bytes, source: str) -> Policy:
+def parse_policy(content: bytes, source: str) -> BrokerPolicy:
     """Parse a TOML policy. `source` is the file name to use in errors. Raises ConfigError."""
     try:
-        return Policy.model_validate(tomllib.loads(content.decode("utf-8-sig")))
+        return BrokerPolicy.model_validate(tomllib.loads(content.decode("utf-8-sig")))
     except ValidationError as error:
         raise ConfigError([f"{source}: {problem}" for problem in describe_problems(error)]) from None
     except ValueError as error:

@@ -26,7 +26,7 @@ from coordinator.common.runtime import logs, signals
 from coordinator.common.runtime.windows import acl
 from coordinator.windows.broker import pipe
 from coordinator.windows.broker.operations import perform
-from coordinator.windows.broker.policy import POLICY_VARIABLE, Policy, Request, Response
+from coordinator.windows.broker.policy import POLICY_VARIABLE, BrokerPolicy, Request, Response
 
 AUDIT_NAME = "audit.jsonl"
 CONNECTIONS_MAX = 32
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 class BrokerServer:
     """Authorizes, audits and performs requests, each in its own thread."""
 
-    def __init__(self, policy: Policy, directory: Path) -> None:
+    def __init__(self, policy: BrokerPolicy, directory: Path) -> None:
         self._policy = policy
         self._audit_path = directory / AUDIT_NAME
         self._audit_lock = threading.Lock()
@@ -98,7 +98,7 @@ class BrokerServer:
 async def main(tier: str, directory: str) -> None:
     """Serve until SIGTERM, then finish the current requests and exit."""
     logs.configure(LoggingSettings(), f"{tier}-broker")
-    server = BrokerServer(Policy.model_validate_json(os.environ.pop(POLICY_VARIABLE)), Path(directory))
+    server = BrokerServer(BrokerPolicy.model_validate_json(os.environ.pop(POLICY_VARIABLE)), Path(directory))
 
     def stop(_: int) -> None:
         server.drain()

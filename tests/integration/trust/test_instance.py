@@ -71,8 +71,8 @@ class Joined:
     cluster: LocalCluster
     id: str
 
-    def join(self, **terms: Any) -> Joined:
-        token, address = self.cluster.client().join_tokens.create(node_id=self.id, **terms)
+    def join(self, **constraints: Any) -> Joined:
+        token, address = self.cluster.client().join_tokens.create(node_id=self.id, **constraints)
         join_cluster(address, token.encode(), self.id, self.directory)
         return self
 
@@ -182,7 +182,7 @@ def thief(cluster: LocalCluster) -> Iterator[Joined]:
     assert "internal error" not in logs, logs[logs.index("internal error") :][:5000]
 
 
-def test_an_instance_gets_its_terms_and_runs_tasks(cluster: LocalCluster, instance: Joined) -> None:
+def test_an_instance_gets_its_constraints_and_runs_tasks(cluster: LocalCluster, instance: Joined) -> None:
     """State, journals, the cache and quotas work with grants, and the instance holds no cluster key."""
     assert (instance.node().is_stateless, instance.node().weight) == (True, 2)
     with cluster.client() as client:
@@ -219,7 +219,7 @@ def test_an_instance_may_not_choose_its_role_labels_or_weight(cluster: LocalClus
     assert "instance/liar" in clusterctl(cluster, "events audit --kind refusals")
 
 
-def test_new_terms_replace_the_old_certificate(cluster: LocalCluster) -> None:
+def test_new_constraints_replace_the_old_certificate(cluster: LocalCluster) -> None:
     """Joining again with the same key does not leave a certificate with the earlier role."""
     joined = Joined(cluster, "demoted").join(role="worker")
     earlier, master = joined.credentials, address_of(cluster, "m1")
@@ -376,7 +376,7 @@ def test_an_instance_may_not_submit_a_cross_user_task(cluster: LocalCluster, poo
 
 
 def test_an_instance_may_not_list_a_gateway(cluster: LocalCluster, instance: Joined) -> None:
-    """Only a token with `gateway` puts it behind the proxy, and it cannot keep its place under new terms."""
+    """Only a token with `gateway` puts it behind the proxy, and it cannot keep its place under new constraints."""
     rendered = clusterctl(cluster, "lb render nginx")
     assert ("# a1" in rendered, "# b1" in rendered) == (False, True)
     joined = Joined(cluster, "rogue").join(gateway=True)

@@ -13,7 +13,7 @@ from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskNotFoun
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.settings import PoolSettings
-from coordinator.features.users.file import Writer
+from coordinator.features.users.file import ExportWriter
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -110,7 +110,7 @@ def test_a_schedule_that_would_exceed_the_user_s_rate_is_refused(client: Cluster
             client.schedules.create(name, "process_id", {"rows": []}, user="busy", every_s=1)
     with pytest.raises(TaskFailed, match="240 times a minute"):
         client.tasks.submit("plan", {"name": "new"}, user="busy").result(timeout_s=WAIT_S)
-    writer = Writer(tmp_path / "export", "busy")
+    writer = ExportWriter(tmp_path / "export", "busy")
     definition = {"task": "process_id", "timing": {"everyMs": 1000}}
     writer.write({"type": "schedule", "name": name, "definition": definition} for name in "wxyz")
     writer.finish()

@@ -16,7 +16,7 @@ from coordinator.api.v1 import replication_pb2, session_pb2, state_pb2
 from tests.sim.linearizability import find_violation
 from tests.sim.replica.store import request_of
 from tests.sim.replica.world import Violation
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 from worker_agent.data.state.writes import stored_id
 from worker_agent.data.storage.interface import LogRecord, Reader
 from worker_agent.data.storage.store import ShardStore
@@ -50,7 +50,7 @@ class Checks:
         # Raising would let the worker's error handling swallow the violation.
         self._world.cluster.failures.append(Violation(message))
 
-    def stepped(self, worker: Worker, shard: Shard) -> None:
+    def stepped(self, worker: Worker, shard: LocalShard) -> None:
         """Check a replica whose state has changed."""
         if shard.replica is not None:
             shard.replica.validate()
@@ -65,7 +65,7 @@ class Checks:
                         f"{peer.id} for shard {shard_id} at epoch {other.epoch}"
                     )
 
-    def _learn(self, shard: Shard) -> tuple[int, ...]:
+    def _learn(self, shard: LocalShard) -> tuple[int, ...]:
         self._ranges[shard.shard_id] = (shard.lo, shard.hi)
         for shard_id, (lo, hi) in self._ranges.items():
             self._overlapping[shard_id] = tuple(

@@ -27,7 +27,7 @@ from coordinator.common.runtime import files
 from tests.sim.raft.disk import Ended
 from worker_agent.data.storage import commit_log, queue, split_merge, store
 from worker_agent.data.storage.commit_log import CommitLog
-from worker_agent.data.storage.database import SyncFailed, Writer, check_free_space
+from worker_agent.data.storage.database import DatabaseWriter, SyncFailed, check_free_space
 from worker_agent.data.storage.files import sidecar_path
 from worker_agent.data.storage.store import ShardStore
 from worker_agent.session import driver
@@ -186,7 +186,7 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
         original(closed, **options)
 
     @contextmanager
-    def transaction(original: Any, writer: Writer, *, is_durable: bool, **options: int) -> Iterator[object]:
+    def transaction(original: Any, writer: DatabaseWriter, *, is_durable: bool, **options: int) -> Iterator[object]:
         check_free_space(writer._path)
         with original(writer, is_durable=is_durable, **options) as connection:
             yield connection
@@ -195,7 +195,7 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
         if is_durable:
             disk().sync_wal(writer._path)
 
-    def checkpoint(original: Any, writer: Writer, *arguments: Any, **options: Any) -> None:
+    def checkpoint(original: Any, writer: DatabaseWriter, *arguments: Any, **options: Any) -> None:
         original(writer, *arguments, **options)
         if not writer._pages:
             disk().syncs_left = None  # It is too late to interrupt this one.
@@ -217,8 +217,8 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
     hook(CommitLog, "_write_at", write_log)
     hook(ShardStore, "_load", load_store)
     hook(ShardStore, "close", close_store)
-    hook(Writer, "transaction", transaction)
-    hook(Writer, "checkpoint_if_due", checkpoint)
+    hook(DatabaseWriter, "transaction", transaction)
+    hook(DatabaseWriter, "checkpoint_if_due", checkpoint)
     patch.setattr(files, "os", SharedOs())
     for name in ("fsync", "fdatasync"):
         patch.setattr(os, name, lambda descriptor: disk().sync(descriptor), raising=False)

@@ -83,7 +83,7 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
 def _install_checks(patch: pytest.MonkeyPatch, world: WorkerSide) -> None:
     checks = world.checks
 
-    def run_step(original: Any, stepped: shard.Shard, *arguments: Any) -> None:
+    def run_step(original: Any, stepped: shard.LocalShard, *arguments: Any) -> None:
         checks.stepped(world.current, stepped)
         original(stepped, *arguments)
 
@@ -115,7 +115,7 @@ def _install_checks(patch: pytest.MonkeyPatch, world: WorkerSide) -> None:
         return result
 
     hook = partial(intercept, patch)
-    hook(shard.Shard, "_run_step", run_step)
+    hook(shard.LocalShard, "_run_step", run_step)
     hook(WriteBuffer, "apply", apply_to_buffer)
     hook(ShardStore, "_apply_records", apply_to_store)
     hook(shard, "find_store", find_store)

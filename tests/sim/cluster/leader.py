@@ -23,7 +23,7 @@ from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.raft.protocol.proposals import PROPOSE_TIMEOUT_S
 from coordinator.server.leader import BARRIER_TIMEOUT_S, WAKE_DELAY_S_MIN
-from coordinator.server.rpc.sessions import Session, SessionHub, _to_event
+from coordinator.server.rpc.sessions import SessionHub, SessionSender, _to_event
 
 if TYPE_CHECKING:
     from tests.sim.cluster.master import Master
@@ -49,7 +49,7 @@ class Leader:
         self._wake_at: Monotonic | None = None
         self._undecided: dict[SessionStream, list[Any]] = {}
         """Streams that wait for the controllers to start or for a Hello, with the messages received so far."""
-        self._sessions: dict[SessionStream, Session] = {}
+        self._sessions: dict[SessionStream, SessionSender] = {}
 
     # Leadership
 
@@ -91,7 +91,7 @@ class Leader:
             random.Random(f"{master.world.seed} {master.id} term {term}"),
             leader_id=master.id,
             term=term,
-            lateness=master.consensus_now.patience.lateness,
+            lateness=master.consensus_now.adaptive_timeout.lateness,
         )
         master.world.note(f"{master.id} controls in term {term} from {master.consensus_now.state.index}")
         self._hub.attach(self.post, self._build)

@@ -25,7 +25,7 @@ from tests.sim.event_loop import SimLoop
 from tests.sim.raft.disk import Ended
 from worker_agent.agent import STORES_DIRECTORY
 from worker_agent.data.shards.opening import FoundStore
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 from worker_agent.data.state.operations import Outcome
 from worker_agent.data.state.routing import ShardHint
 from worker_agent.data.storage.buffer import WriteBuffer
@@ -63,7 +63,7 @@ class Worker:
 
     # Inspection
 
-    def shard(self, shard_id: int) -> Shard | None:
+    def shard(self, shard_id: int) -> LocalShard | None:
         """Return a shard that is assigned to the running process."""
         return self._agent.shards._shards.get(shard_id) if self.is_up else None
 

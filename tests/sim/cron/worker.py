@@ -291,7 +291,7 @@ class Process:
                 self.worker.generation, self.worker.cluster_id = assignment.generation, cluster_id
                 applied = interface.AssignmentApplied(assignment.generation)
                 self._later(0.0, lambda: self.on_event(applied))
-            case interface.Launch(order):
+            case interface.RunLaunch(order):
                 self._launch(order)
             case interface.StopLaunch(stop):
                 self._take_stop(stop)

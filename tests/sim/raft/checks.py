@@ -25,7 +25,7 @@ from coordinator.core.machine.snapshot import encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.core.raft.protocol.entry import NO_OP, payload_of, time_of
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from tests.sim.linearizability import Operation, find_violation
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class Violation(AssertionError):
     """An invariant was violated."""
 
 
-class WatchedJournal(Journal):
+class WatchedJournal(RaftLog):
     """The real journal, which also records the entries that were added and synced."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:

@@ -26,7 +26,7 @@ from coordinator.core.raft.node import Components, Factories
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.core.raft.storage.files import DiskFailed
-from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from tests.sim.event_loop import SimLoop
 from tests.sim.raft.disk import Disk, Ended
@@ -111,7 +111,7 @@ class Master:
         self.lives = 0
         self.node: RaftNode | None = None
         self.loop: SimLoop
-        self.identity: Identity | None = None
+        self.identity: DiskIdentity | None = None
         """The identity stored on the current disk, or None until it is read."""
         self._ending = ""
         """Why the process is exiting on its own, or empty if it is not."""
@@ -338,8 +338,8 @@ class Master:
     def _factories(self) -> Factories:
         world = self.world
 
-        def identify(directory: Path) -> Identity:
-            identity = self.identity = Identity(directory, self._name_disk)
+        def identify(directory: Path) -> DiskIdentity:
+            identity = self.identity = DiskIdentity(directory, self._name_disk)
             identity.is_voter |= world.trusts_empty_disks
             return identity
 

@@ -34,7 +34,7 @@ from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Protections
 from coordinator.core.raft.protocol.proposals import Proposals, error_of
 from coordinator.core.raft.storage import snapshot
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.transport import peers as transport
 from tests.sim.linearizability import Operation
 from tests.sim.raft import disk
@@ -62,7 +62,7 @@ class Mutation:
     """Protections to disable in a run, to show that they are needed. By default all are enabled."""
 
     protections: Protections = Protections()  # noqa: RUF009 - frozen
-    journal_type: type[Journal] = WatchedJournal
+    journal_type: type[RaftLog] = WatchedJournal
     consensus_type: type[Consensus] = Consensus
     lies_about: tuple[str, ...] = ()
     """See Disk.lies_about."""

@@ -29,7 +29,7 @@ from worker_agent.runtime.requests import (
     TakePending,
     Wait,
 )
-from worker_agent.tasks.dispatcher.instances import Instance as Peer
+from worker_agent.tasks.dispatcher.instances import AttachedInstance as Peer
 from worker_agent.tasks.executor.holder import CHECK_S, Held, Holder, Listener
 from worker_agent.tasks.executor.link import OwnerLink
 from worker_agent.tasks.executor.pause import Pause

@@ -27,7 +27,7 @@ from worker_agent.data.state.routing import Reroute
 from worker_agent.tasks.owner import letters, queries
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.output import Follower
+from worker_agent.tasks.owner.output import TaskFollower
 from worker_agent.tasks.owner.rows import Home
 
 if TYPE_CHECKING:
@@ -118,7 +118,7 @@ class Worker(Process):
         try:
             owner = await self.owners.at(model.task_hash(task_id))
             try:
-                follower = Follower(*driver.apply(owner.find, task_id), after, lambda _: has_news.set())
+                follower = TaskFollower(*driver.apply(owner.find, task_id), after, lambda _: has_news.set())
             except TaskNotFound:  # A former owner must not report a task as unknown.
                 await driver.settle(owner.gate_of(task_id))
                 raise

@@ -6,21 +6,21 @@ from typing import Any
 
 from tests.support.calls import CallCounter
 from worker_agent import App, Context
-from worker_agent.runtime.channel import Channel
+from worker_agent.runtime.channel import RuntimeChannel
 from worker_agent.runtime.replay import writer
 
 writer.LEASE_CHECK_S = writer.APPEND_REPLY_S_MAX = 1e9  # The count must not depend on the machine's speed.
 app = App()
 _requests = Counter[str]()
-_call = Channel.call
+_call = RuntimeChannel.call
 
 
-def _counted_call(channel: Channel, request: Any, key: int, **options: Any) -> Any:
+def _counted_call(channel: RuntimeChannel, request: Any, key: int, **options: Any) -> Any:
     _requests[type(request).__name__] += 1
     return _call(channel, request, key, **options)
 
 
-Channel.call = _counted_call  # type: ignore[assignment]
+RuntimeChannel.call = _counted_call  # type: ignore[assignment]
 
 
 async def tool(index: int) -> int:

@@ -25,7 +25,7 @@ from coordinator.core.control.interface import (
     Step,
     Tokens,
 )
-from coordinator.core.control.timers import Batcher
+from coordinator.core.control.timers import SubjectBatcher
 from coordinator.core.machine.machine import apply
 from coordinator.core.machine.state import Change, State
 from coordinator.core.machine.validate import validate, validate_step
@@ -124,7 +124,7 @@ class CronHarness:
             for module in ("scheduler.controller", "launches.tracker"):
                 patch.setattr(f"coordinator.features.cron.{module}.COMMIT_AHEAD_MS", round(commit_ahead_s * 1_000))
             self.control = CronControl(self.state, settings, Tokens(), now, wall)
-        self.control._reported = Batcher(self.report_gather_s)
+        self.control._reported = SubjectBatcher(self.report_gather_s)
         self.advance(0)
 
     def feed(self, event: Event) -> None:

@@ -31,10 +31,10 @@ from worker_agent.tasks.executor.holder import Held, Holder, Stream
 from worker_agent.tasks.owner import letters, queries
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
-from worker_agent.tasks.owner.machine import Context, Owner
-from worker_agent.tasks.owner.node import Node
+from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Probe
-from worker_agent.tasks.owner.rows import Batch, Home
+from worker_agent.tasks.owner.rows import Home, RowBatch
 
 T = TypeVar("T")
 POOL, SUSPECT_S, STEP_S, DAY_S = "default", 3.0, 0.5, 86_400
@@ -170,11 +170,11 @@ class Worker:
         """Forget all but the durable rows, and take them over."""
         fleet = self.fleet
         dispatcher = Dispatcher(self.id, fleet.settings, fleet.clock, fleet.rng, fleet.weight, fleet.observe)
-        self.node = Node(Context(dispatcher, make_grants(fleet.clock), fleet.state_settings), SUSPECT_S)
+        self.node = TaskNode(OwnerContext(dispatcher, make_grants(fleet.clock), fleet.state_settings), SUSPECT_S)
         self.node.set_catalog(fleet.catalog)
         self.owner = Owner(self.node.context, *self.hashes, lambda: self.rows)
         self.node.owners.append(self.owner)
-        self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[Batch]()
+        self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[RowBatch]()
         for _ in self.owner.load():
             pass
 

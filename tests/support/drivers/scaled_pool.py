@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
@@ -39,7 +39,7 @@ class ScaledPool:
                 busy = min(load, fleet.ready * 10)
                 metrics = {"busy_slots": busy, "queue_depth": load - busy, "healthy_instances": fleet.ready}
                 metrics |= {"utilization": 10 * busy / (fleet.ready or 1), **extra}
-            seen = Observation(self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast)
+            seen = ScalingInputs(self._now_s, START_MS + self._now_s * 1_000, metrics, fleet, self.forecast)
             decision = self._autoscaler.decide(self.scale, seen)
             if self._autoscaler.should_record(self.scale, decision, self._now_s):
                 self.scale = self.scale.apply(decision)

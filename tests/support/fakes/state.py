@@ -18,7 +18,7 @@ from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPr
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from tests.support.waiting import WAIT_S
-from worker_agent.data.state.interface import Elsewhere, Endpoint, HostedShard
+from worker_agent.data.state.interface import Elsewhere, HostedShard, NodeAddress
 from worker_agent.data.state.operations import NO_HINT, Started
 from worker_agent.data.state.routing import Scope, ShardHint
 from worker_agent.data.state.service import StateService
@@ -103,7 +103,7 @@ class FakeShard:
         self.shard_id = shard_id
         self.lo, self.hi = lo, hi
         self.epoch = 1
-        self.primary = Endpoint(node_id, "")
+        self.primary = NodeAddress(node_id, "")
         self.is_primary = True
         self.is_serving = True
         self.has_handed_off = False
@@ -252,8 +252,8 @@ class FakeWorker:
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
     @property
-    def place(self) -> Endpoint:
-        return Endpoint(self.node_id, self.address)
+    def place(self) -> NodeAddress:
+        return NodeAddress(self.node_id, self.address)
 
     async def stop(self) -> None:
         """Drop all connections, as if the process were killed."""

@@ -23,8 +23,8 @@ from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model import ManualClock
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Protections
-from coordinator.core.raft.protocol.voters import Membership
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.protocol.voters import VoterStatus
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message, pack, parse, to_frame, to_message
 from tests.support.raft.machine import MACHINE, command
@@ -107,7 +107,7 @@ class Network:
         for id in ids:
             self.start(id)
 
-    def start(self, id: str, membership: Membership | None = None) -> Consensus:
+    def start(self, id: str, membership: VoterStatus | None = None) -> Consensus:
         """Start a master from the contents of its directory."""
         directory = self.directory / id
         directory.mkdir(exist_ok=True)
@@ -118,14 +118,14 @@ class Network:
         self.links[id] = links
         self.masters[id] = Consensus(
             transport=links,
-            journal=Journal(directory, f"test/{id}"),
+            journal=RaftLog(directory, f"test/{id}"),
             snapshots=SnapshotStore(directory, InlineExecutor(), MACHINE.encode, MACHINE.decode),
             apply=MACHINE.apply,
             settings=self.settings,
             wall_ms=self.clocks[id].wall_ms,
             rng=random.Random(f"{self._seed} {id}{life}"),
             protections=self.protections,
-            membership=membership or Membership(tuple(self.ids), "", is_voter=True),
+            membership=membership or VoterStatus(tuple(self.ids), "", is_voter=True),
         )
         for other in self.masters:
             if other != id and frozenset((id, other)) not in self._cut:

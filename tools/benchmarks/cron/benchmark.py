@@ -11,7 +11,7 @@ process; ours start a minimal process (ours.py). Every run records its own start
 - `missed`, `doubled`: due times in these windows with no start, and duplicate starts.
 - `launches_per_s`: the peak start rate, adding jobs until the system falls behind. `played`: fake workers only report,
   so the leader is the bottleneck; the rate counts dispatches sent after the commit.
-- `processor_ms_per_launch`: CPU time of the leader, followers and workers above their idle usage (ours only).
+- `cpu_ms_per_launch`: CPU time of the leader, followers and workers above their idle usage (ours only).
 - `first_launch_after_failover_s`: time from kill -9 of the leader to the first start that its successor committed.
   Launches that the old leader committed in advance still start on time, so only runs beyond that half second are late.
 
@@ -163,7 +163,7 @@ def _emit_cpu(
     followers = sum(used_s[master_id] for master_id in system.cluster.master_ids if master_id != leader)
     for of, used in (("leader", used_s[leader]), ("two followers", followers), ("three workers", workers)):
         params: Params = {"jobs": size.jobs, "start": start, "of": of}
-        emit(OURS, "processor_ms_per_launch", used * 1_000 / (size.jobs * size.seconds), "ms", params)
+        emit(OURS, "cpu_ms_per_launch", used * 1_000 / (size.jobs * size.seconds), "ms", params)
 
 
 def _our_failovers(emit: Emit, size: Size, directory: Path) -> None:

@@ -20,7 +20,7 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.quotas.model import TTL_S_MAX
-from coordinator.features.quotas.policy import Policy, Rule, Subject
+from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.instance import RECHECK_S_MAX
@@ -73,7 +73,7 @@ class Replay:
             "tokens_per_min": self.tokens_per_min,
         }
         rule = Rule(Subject("user"), tuple(limits.items()) if has_quotas else ())
-        self._policy = Policy([Rule(Subject("cluster"), profile="unlimited"), rule])
+        self._policy = QuotaRules([Rule(Subject("cluster"), profile="unlimited"), rule])
         self._clock, self._ledger = ManualClock(), Ledger()
         self._dispatcher = Dispatcher("w1", TaskSettings(), self._clock, rng)
         self._pool = self._dispatcher.pool("gpt")

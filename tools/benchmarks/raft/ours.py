@@ -17,7 +17,7 @@ import grpc
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
 from coordinator.common.model.errors import Unreachable
-from coordinator.common.rpc.masters import Link, Masters
+from coordinator.common.rpc.masters import MasterLink, Masters
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.codec import job_spec_to_proto
@@ -55,7 +55,7 @@ def _pause_request(number: int) -> cron_pb2.SetJobPausedRequest:
 class OurMember:
     """A client's connection to one master."""
 
-    def __init__(self, masters: Masters, link: Link) -> None:
+    def __init__(self, masters: Masters, link: MasterLink) -> None:
         self._masters = masters
         self._cron = link.stub(CronServiceStub)
         self._cluster = link.cluster

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
 from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, HpaPolicy, make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import Outcome, Workload, replay
+from coordinator.features.scaling.autoscaling.replay.simulation import PolicyScore, Workload, replay
 from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from tools.benchmarks.result import OURS, Emit
@@ -32,7 +32,7 @@ def compare(emit: Emit, trace: Trace, trace_name: str) -> None:
         emit(system, "size_changes", outcome.changes, "count", params)
 
 
-def _hpa_at_cost(trace: Trace, default: Outcome, instance_hours: float) -> Outcome:
+def _hpa_at_cost(trace: Trace, default: PolicyScore, instance_hours: float) -> PolicyScore:
     """Return the closest of a few HPA runs. Cost is roughly inversely proportional to the target."""
     settings, runs = SETTINGS, [default]
     while len(runs) < 6 and abs((ratio := runs[-1].instance_hours / instance_hours) - 1) > 0.002:

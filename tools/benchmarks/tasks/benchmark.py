@@ -32,7 +32,7 @@ import uvloop
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
-from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.settings import PoolSettings
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
@@ -196,7 +196,7 @@ async def _measure_backlog(emit: Emit, size: Size) -> None:
 
 
 def _measure_picks(emit: Emit) -> None:
-    requests = [Request(f"user-{number}") for number in range(2_000)]
+    requests = [RouteRequest(f"user-{number}") for number in range(2_000)]
     for instances in (10, 100):
         free = {f"w{number}": number % 8 for number in range(instances)}
         for name in ALGORITHMS:

@@ -1,4 +1,4 @@
-"""Put the bucket's chunks into backups, and take them out again.
+"""Back up and restore the chunks that are stored in the bucket.
 
 A backup therefore needs no bucket, and a restored cluster shares no object with the original one.
 """

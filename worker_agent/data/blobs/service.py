@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordinator.api.v1 import blob_pb2, blob_pb2_grpc
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
@@ -18,7 +18,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity
-from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.blobs.layout import HEAD, USAGE, owner_of
 from coordinator.features.blobs.reference import (
     LINKS_MAX,
@@ -57,7 +57,7 @@ class Caller(Protocol):
     def generation_of(self, user: str) -> int | None: ...
 
 
-Identify = Callable[[Identity | None, TaskCredential, str, WorkerTerms | None], Awaitable[Caller]]
+Identify = Callable[[Identity | None, TaskCredential, str, WorkerConstraints | None], Awaitable[Caller]]
 
 
 class _Lane:
@@ -183,7 +183,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def _authorize(self, request: Any, context: Context, *, is_write: bool) -> Caller:
         """Allow whoever may submit tasks for the user or, for a read, see them."""
         method = "SubmitTasks" if is_write else "GetTask"
-        caller = await self._identify(caller_of(context), request.credential, method, terms_of_caller(context))
+        caller = await self._identify(caller_of(context), request.credential, method, constraints_of_caller(context))
         if request.user:
             check_user(request.user)
         if is_write or caller.scope.user is not None:

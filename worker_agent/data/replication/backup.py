@@ -45,7 +45,7 @@ from worker_agent.data.replication.messages import (
 from worker_agent.data.storage.interface import Digest, LogRecord
 
 
-class Backup:
+class BackupRole:
     """The role of a replica that is not primary."""
 
     def __init__(self, core: Core, now: Monotonic, fresh_at: Monotonic) -> None:

@@ -48,7 +48,7 @@ WAKE_S_MIN = 0.002
 """Minimum timer delay, so that overdue work cannot cause a busy loop."""
 
 
-class State(enum.Enum):
+class PrimaryState(enum.Enum):
     """A primary's state. The module docstring lists the transitions."""
 
     WAITING = "waiting"
@@ -73,7 +73,7 @@ class Primary:
         self.view = view
         self.since_epoch = view.epoch
         """The first epoch of this tenure. Responses from earlier epochs are ignored."""
-        self.state = State.WAITING
+        self.state = PrimaryState.WAITING
         self._writes = InFlight(core)
         self._unknown_until = 0
         """Records up to here may have no token. Write evaluation cannot see them until they are applied."""
@@ -95,15 +95,15 @@ class Primary:
     def may_continue(self, view: ShardView) -> bool:
         """Return True if it can keep serving in a later epoch, because it already requires all in-sync replicas."""
         required = {follower.node_id for follower in self.streams.required}
-        return self.state is State.SERVING and required.issuperset(set(view.in_sync) - {self._core.node_id})
+        return self.state is PrimaryState.SERVING and required.issuperset(set(view.in_sync) - {self._core.node_id})
 
     def follow(self, now: Monotonic, view: ShardView) -> None:
         """Apply an assignment, which may change the replica set or request a handoff."""
         self.view = view
         self._note_unacknowledged()
         self.streams.follow_view(now, view)
-        if self.state is State.WAITING and view.is_initialized and not self._is_epoch_used:
-            self.state = State.RECOVERING
+        if self.state is PrimaryState.WAITING and view.is_initialized and not self._is_epoch_used:
+            self.state = PrimaryState.RECOVERING
 
     def _note_unacknowledged(self) -> None:
         """Remember the commit point at which too few replicas were left. Task owners go on writing after it."""
@@ -120,14 +120,13 @@ class Primary:
     @property
     def is_serving(self) -> bool:
         """Whether it accepts requests, subject to its leases."""
-        return self.state is State.SERVING
+        return self.state is PrimaryState.SERVING
 
     @property
     def primary_id(self) -> str:
         """This worker's ID, or the successor's once the handoff has been sent."""
-        return (
-            self.view.handoff_to if self._handoff is not None or self.state is State.HANDED_OFF else self._core.node_id
-        )
+        is_sent = self._handoff is not None or self.state is PrimaryState.HANDED_OFF
+        return self.view.handoff_to if is_sent else self._core.node_id
 
     @property
     def is_idle(self) -> bool:
@@ -137,7 +136,7 @@ class Primary:
     @property
     def awaits_acks(self) -> bool:
         """Whether the whole log is durable here, and only an ack can advance the commit point."""
-        is_written = self.state is State.SERVING and self._disk.position.last == self._tail.last
+        is_written = self.state is PrimaryState.SERVING and self._disk.position.last == self._tail.last
         return is_written and self.streams.durable() <= self.streams.committed
 
     @property
@@ -149,7 +148,8 @@ class Primary:
     def _is_plain(self) -> bool:
         """Whether it serves in a durable epoch, with no move, barrier or failure in progress."""
         view, core = self.view, self._core
-        if self.state is not State.SERVING or view.joining or view.handoff_to or view.is_sealed or self._barriers:
+        is_moving = view.joining or view.handoff_to or view.is_sealed
+        if self.state is not PrimaryState.SERVING or is_moving or self._barriers:
             return False
         is_durable = self.streams.epoch == view.epoch and core.epoch_seen <= self._disk.position.epoch_seen
         return is_durable and not core.block_reason and self._pumped_at >= core.blocked_until
@@ -187,12 +187,12 @@ class Primary:
 
     def lagging(self, now: Monotonic) -> dict[str, str]:
         """Return the reason for each replica that should be removed, by worker ID."""
-        return self.streams.lagging(now) if self.state not in (State.WAITING, State.HANDED_OFF) else {}
+        return self.streams.lagging(now) if self.state not in (PrimaryState.WAITING, PrimaryState.HANDED_OFF) else {}
 
     def report(self, now: Monotonic, view: ShardView) -> ReportReplica:
         """Build the report for the leader."""
         lagging = self.lagging(now)
-        progress_by_state = {State.SERVING: Progress.SERVING, State.HANDED_OFF: Progress.HANDED_OFF}
+        progress_by_state = {PrimaryState.SERVING: Progress.SERVING, PrimaryState.HANDED_OFF: Progress.HANDED_OFF}
         caught_up = tuple(node_id for node_id in self.streams.caught_up() if node_id not in lagging)
         if self._is_handoff_confirmed:
             caught_up = (self.view.handoff_to,)
@@ -226,7 +226,7 @@ class Primary:
 
     def _refusal(self, now: Monotonic) -> CoordinatorError | None:
         core, shard_id = self._core, self._core.shard_id
-        if self.state is not State.SERVING:
+        if self.state is not PrimaryState.SERVING:
             return self._not_primary()
         if now < core.blocked_until or self._disk.position.applied < self._unknown_until:
             return StoreFull(
@@ -244,7 +244,7 @@ class Primary:
 
     def _not_primary(self) -> NotPrimary:
         core, target = self._core, self.view.handoff_to
-        if self.state in (State.HANDING_OFF, State.HANDED_OFF):
+        if self.state in (PrimaryState.HANDING_OFF, PrimaryState.HANDED_OFF):
             status = (
                 f"is handing off shard {core.shard_id} to {target}" if target else f"has stopped shard {core.shard_id}"
             )
@@ -255,7 +255,7 @@ class Primary:
 
     def on_barrier(self, now: Monotonic, barrier: Barrier) -> None:
         """Confirm a read: immediately under valid leases, otherwise after a round of heartbeats."""
-        if self.state is not State.SERVING:
+        if self.state is not PrimaryState.SERVING:
             self._writes.settle(barrier.token, error=self._not_primary())
         elif self.may_read(now):
             self._writes.settle(barrier.token, sequence=self._disk.position.applied)
@@ -319,7 +319,7 @@ class Primary:
     def on_store_failed(self, now: Monotonic, error: CoordinatorError) -> None:
         """Reset to the store's durable position after a failure."""
         self.streams.on_store_failed()
-        if self.state in (State.WAITING, State.RECOVERING):
+        if self.state in (PrimaryState.WAITING, PrimaryState.RECOVERING):
             # Appends that were pending at promotion have been dropped.
             self._tail.reset(self._disk.last)
             self.streams.probe_all(now)
@@ -331,7 +331,7 @@ class Primary:
     def pump(self, now: Monotonic) -> None:
         """Issue all store operations, messages and state transitions that are now possible."""
         core, disk, streams = self._core, self._disk, self.streams
-        if self.state is State.SERVING and self.streams.have_leases(now):
+        if self.state is PrimaryState.SERVING and self.streams.have_leases(now):
             self.fresh_at = now
         if now - self._pumped_at > core.settings.lag_timeout_s / 2:
             streams.suspend_lag_detection(now)
@@ -347,7 +347,7 @@ class Primary:
             core.try_store(now, has_writes=len(self._writes) > 0)
         if core.is_epoch_durable:
             streams.epoch = self.view.epoch
-        if streams.epoch and self.state not in (State.WAITING, State.HANDED_OFF) and disk.is_tail_known:
+        if streams.epoch and self.state not in (PrimaryState.WAITING, PrimaryState.HANDED_OFF) and disk.is_tail_known:
             streams.pump(now)
         self._advance(now)
 
@@ -359,13 +359,13 @@ class Primary:
     def _advance(self, now: Monotonic) -> None:
         self._stop_if_asked(now)
         match self.state:
-            case State.RECOVERING:
+            case PrimaryState.RECOVERING:
                 self._recover(now)
-            case State.SERVING:
+            case PrimaryState.SERVING:
                 self._commit(now)
                 self.streams.evaluate_joining(now)
                 self._settle_barriers(now)
-            case State.HANDING_OFF:
+            case PrimaryState.HANDING_OFF:
                 self._hand_off(now)
             case _:
                 pass
@@ -388,7 +388,7 @@ class Primary:
             self._apply()
             return
         self._core.resume(self.view.epoch)
-        self.state = State.SERVING
+        self.state = PrimaryState.SERVING
         self.streams.is_serving = True
         self._note_unacknowledged()
         self._stop_if_asked(now)
@@ -416,13 +416,13 @@ class Primary:
     # Handoff
 
     def _stop_if_asked(self, now: Monotonic) -> None:
-        if self.state is not State.SERVING or not (self.view.handoff_to or self.view.is_sealed):
+        if self.state is not PrimaryState.SERVING or not (self.view.handoff_to or self.view.is_sealed):
             return
         if not self._core.is_epoch_durable:
             return  # The handoff cannot be announced until the epoch is durable, so keep serving.
         if not self.view.is_sealed and not self._preparation.advance(now, self.view.handoff_to):
             return
-        self.state = State.HANDING_OFF
+        self.state = PrimaryState.HANDING_OFF
         self.streams.is_serving = False
         self._drain_deadline = Monotonic(now + self._core.settings.handoff_wait_s)
         for _, token in self._barriers:
@@ -442,7 +442,7 @@ class Primary:
             self._fail_as_unknown(f"shard {self._core.shard_id} was handed off to {self.view.handoff_to}")
         if self.view.is_sealed:
             if all(each.applied == self._tail.last and each.has_acknowledged for each in streams.required):
-                self.state = State.HANDED_OFF
+                self.state = PrimaryState.HANDED_OFF
             elif not streams.is_urgent:
                 streams.is_urgent = True
                 streams.send_heartbeats(now, streams.required)
@@ -456,7 +456,7 @@ class Primary:
             if target is not None:
                 send_handoff(self._core, streams, now, target, self._handoff)
         if target is None or target.has_acknowledged_handoff or now >= self._handoff_ack_deadline:
-            self.state = State.HANDED_OFF
+            self.state = PrimaryState.HANDED_OFF
             self._is_handoff_confirmed = (
                 target is not None and target.has_acknowledged_handoff and bool(self._handoff.holders)
             )
@@ -471,17 +471,17 @@ class Primary:
         """Return the latest time at which `pump` must run again."""
         settings, streams = self._core.settings, self.streams
         deadlines = [Monotonic(now + settings.tick_s)]
-        is_sending = streams.epoch > 0 and self.state not in (State.WAITING, State.HANDED_OFF)
+        is_sending = streams.epoch > 0 and self.state not in (PrimaryState.WAITING, PrimaryState.HANDED_OFF)
         for follower in streams.followers.values() if is_sending else ():
             if follower.phase is Phase.PROBING:
                 deadlines.append(Monotonic(max(follower.probe_at, now)))
             elif follower.phase is Phase.STREAMING:
                 deadlines.append(Monotonic(max(streams.heartbeat_at(follower), now)))
-        if self.state is State.RECOVERING and now < self._core.promised_until:
+        if self.state is PrimaryState.RECOVERING and now < self._core.promised_until:
             deadlines.append(self._core.promised_until)
-        if self.state is State.SERVING and self.view.handoff_to:
+        if self.state is PrimaryState.SERVING and self.view.handoff_to:
             deadlines.append(self._preparation.next_wake(now))
-        if self.state is State.HANDING_OFF:
+        if self.state is PrimaryState.HANDING_OFF:
             deadlines.append(self._handoff_ack_deadline if self._handoff is not None else self._drain_deadline)
         if now < self._core.blocked_until:
             deadlines.append(self._core.blocked_until)

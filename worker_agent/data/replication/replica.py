@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
-from worker_agent.data.replication.backup import Backup
+from worker_agent.data.replication.backup import BackupRole
 from worker_agent.data.replication.core import LONG_AGO, Core, Protections
 from worker_agent.data.replication.follower import CopyProgress, Follower
 from worker_agent.data.replication.interface import (
@@ -77,7 +77,7 @@ class Replica:
         protections: Protections | None = None,
     ) -> None:
         self._core = Core(node_id, shard_id, settings, has_session_lease, started_at, protections or Protections())
-        self._role: Primary | Backup | None = None
+        self._role: Primary | BackupRole | None = None
         self._lost_reason = ""
         self._reported: ReportReplica | None = None
         self._report_inputs: tuple[object, ...] = ()
@@ -106,7 +106,7 @@ class Replica:
         """The last known primary; empty if unknown."""
         if isinstance(self._role, Primary):
             return self._role.primary_id
-        if isinstance(self._role, Backup) and self._role.primary_id:
+        if isinstance(self._role, BackupRole) and self._role.primary_id:
             return self._role.primary_id
         return view.primary if (view := self.view) is not None and view.primary != self._core.node_id else ""
 
@@ -180,7 +180,7 @@ class Replica:
 
     def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
         """Grant an idle primary's lease, or return False."""
-        return isinstance(self._role, Backup) and self._role.renew_lease(now, node_id, epoch, last, heard_at)
+        return isinstance(self._role, BackupRole) and self._role.renew_lease(now, node_id, epoch, last, heard_at)
 
     def follower(self, node_id: str, epoch: int) -> Follower | None:
         """Return a follower's progress if this replica has been primary since `epoch`."""
@@ -249,7 +249,7 @@ class Replica:
         if (role := self._role) is not None:
             role.pump(now)
         self._report(now)
-        is_blocked = isinstance(role, Backup) and now < core.blocked_until
+        is_blocked = isinstance(role, BackupRole) and now < core.blocked_until
         self._wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
         return ReplicaStep(self.take_actions(), self._wake)
 
@@ -281,7 +281,7 @@ class Replica:
         if view.role is ReplicaRole.PRIMARY:
             self._become_primary(now, view, is_first=is_first)
             return
-        if not isinstance(self._role, Backup) or is_first:
+        if not isinstance(self._role, BackupRole) or is_first:
             self._become_backup(now)
         if core.epoch_seen == 0:
             # From now on, a store without an epoch indicates data loss.
@@ -306,7 +306,7 @@ class Replica:
             self._become_backup(now)
 
     def _become_backup(self, now: Monotonic) -> None:
-        self._role = Backup(self._core, now, self._end_role())
+        self._role = BackupRole(self._core, now, self._end_role())
 
     def _end_role(self) -> Monotonic:
         """Leave the current role and return when it last knew that it had all committed records."""
@@ -319,7 +319,7 @@ class Replica:
 
     def _not_primary(self) -> NotPrimary:
         core, view = self._core, self._core.view
-        known = (self._role.primary_id if isinstance(self._role, Backup) else "") or (view.primary if view else "")
+        known = (self._role.primary_id if isinstance(self._role, BackupRole) else "") or (view.primary if view else "")
         primary = known if known != core.node_id else ""
         message = f"worker {core.node_id} is not primary of shard {core.shard_id}{f'; {primary} is' if primary else ''}"
         return NotPrimary(message, primary, "", core.shard_id)
@@ -341,7 +341,7 @@ class Replica:
         else:
             if isinstance(self._role, Primary) and message.epoch > core.epoch_seen:
                 self._become_backup(now)
-            if isinstance(self._role, Backup):
+            if isinstance(self._role, BackupRole):
                 self._role.on_message(now, event.node_id, message)
             else:
                 self._refuse(event.node_id, message.epoch)
@@ -376,7 +376,7 @@ class Replica:
         core, role = self._core, self._role
         core.disk.done(event)
         core.unblock(event.operation)
-        if isinstance(role, Backup):
+        if isinstance(role, BackupRole):
             role.on_done(now, event)
         elif isinstance(role, Primary):
             match event.operation:
@@ -415,7 +415,7 @@ class Replica:
         if isinstance(role, Primary):
             error = event.error if isinstance(event.error, CoordinatorError) else OutcomeUnknown(str(event.error))
             role.on_store_failed(now, error)
-        elif isinstance(role, Backup):
+        elif isinstance(role, BackupRole):
             role.on_failed(now)
 
     # Reports

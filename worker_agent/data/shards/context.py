@@ -12,7 +12,7 @@ from worker_agent.data.replication.idle import IdleShards
 from worker_agent.data.replication.interface import ReplicaSettings
 from worker_agent.data.shards.handoff_times import HandoffTimes
 from worker_agent.data.shards.integrity import ScrubStats
-from worker_agent.data.state.interface import Endpoint, HostedShard
+from worker_agent.data.state.interface import HostedShard, NodeAddress
 from worker_agent.data.storage.commit_loop import CommitLoop
 from worker_agent.data.storage.store import StoreSettings
 
@@ -87,7 +87,7 @@ class ShardContext:
     report: Callable[[session_pb2.ReplicaReport], None]
     send: Callable[[str, replication_pb2.ShardMessage, bool], None]
     connected_peers: Callable[[], Sequence[str]]
-    endpoint: Callable[[str], Endpoint]
+    endpoint: Callable[[str], NodeAddress]
     on_changed: Callable[[], None]
     changed: Callable[[], Awaitable[None]]
     """Waits for the next change of any shard."""

@@ -26,7 +26,7 @@ class HandoffTimes:
         self._counts = [0] * (len(BOUNDS_S) + 1)
 
     def note(self, now_s: float, shard_id: int, state: str) -> None:
-        """Record a change of `Shard.state`."""
+        """Record a change of `LocalShard.state`."""
         if state in STOPPED:
             self._stopped_at_s.setdefault(shard_id, now_s)
         elif state in STARTING:

@@ -52,9 +52,9 @@ from worker_agent.data.shards.opening import OPEN_RETRY_S_MAX
 from worker_agent.data.shards.redirects import Redirects
 from worker_agent.data.shards.retained import RetainedCopies
 from worker_agent.data.shards.scrub import Scrub
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 from worker_agent.data.shards.shutdown import ShutdownHandoff
-from worker_agent.data.state.interface import Elsewhere, Endpoint, HostedShard
+from worker_agent.data.state.interface import Elsewhere, HostedShard, NodeAddress
 from worker_agent.data.storage.commit_loop import CommitLoop
 from worker_agent.data.storage.files import SUFFIX, prepare_set_aside_directory, set_all_aside, store_path
 from worker_agent.data.storage.store import StoreSettings
@@ -99,8 +99,8 @@ class Shards:
         self.directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self._settings = settings
-        self._shards: dict[int, Shard] = {}
-        self._by_range: list[Shard] = []
+        self._shards: dict[int, LocalShard] = {}
+        self._by_range: list[LocalShard] = []
         self._lows: list[int] = []
         self._closing: dict[int, asyncio.Task[None]] = {}
         self._parent_locks: dict[int, asyncio.Lock] = {}
@@ -171,7 +171,7 @@ class Shards:
             shard = self._shards.get(shard_id)
             if shard is None:
                 promised_from = self._dropped_at.pop(shard_id, self._started_at)
-                shard = self._shards[shard_id] = Shard(view, self._path(shard_id), self._context, promised_from)
+                shard = self._shards[shard_id] = LocalShard(view, self._path(shard_id), self._context, promised_from)
                 self._tasks.spawn(self._open(shard), f"open shard {shard_id}")
             else:
                 shard.assign(view)
@@ -206,7 +206,7 @@ class Shards:
         names.discard(self._node_id)
         return {name: self._addresses[name] for name in sorted(names) if self._addresses.get(name)}
 
-    async def _open(self, shard: Shard) -> None:
+    async def _open(self, shard: LocalShard) -> None:
         for other in (shard.view.shard_id, *shard.view.parents):
             if (closing := self._closing.get(other)) is not None:
                 await asyncio.wait([closing])
@@ -228,7 +228,7 @@ class Shards:
             if len(made) == (2 if len(shard.view.parents) == 1 else 1) and parent not in self._shards:
                 await self.retained.delete_redundant(self._path(parent))
 
-    def _drop(self, shard: Shard) -> None:
+    def _drop(self, shard: LocalShard) -> None:
         shard_id, view = shard.view.shard_id, shard.view
         self._note_dropped(shard_id)
         if shard.integrity.is_abandoned:
@@ -353,8 +353,8 @@ class Shards:
         if self._replication is not None:
             self._replication.send(node_id, message, is_response=is_response)
 
-    def _endpoint(self, node_id: str) -> Endpoint:
-        return Endpoint(node_id, self._addresses.get(node_id, ""))
+    def _endpoint(self, node_id: str) -> NodeAddress:
+        return NodeAddress(node_id, self._addresses.get(node_id, ""))
 
     # ShardHost
 
@@ -379,7 +379,7 @@ class Shards:
     # Status
 
     @property
-    def shards(self) -> tuple[Shard, ...]:
+    def shards(self) -> tuple[LocalShard, ...]:
         """The shards, sorted by id."""
         return tuple(map(self._shards.__getitem__, sorted(self._shards)))
 

@@ -33,13 +33,13 @@ from worker_agent.data.shards.context import ShardContext
 from worker_agent.data.shards.integrity import StoreIntegrity
 from worker_agent.data.shards.opening import FoundStore, StoreOpener, find_store
 from worker_agent.data.shards.record_time import RecordTime
-from worker_agent.data.state.interface import Endpoint
+from worker_agent.data.state.interface import NodeAddress
 from worker_agent.data.storage.database import has_space_for_copy
 from worker_agent.data.storage.interface import Reader
 from worker_agent.data.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
 from worker_agent.data.storage.retention import describe_store
 
-BACKUP_PATIENCE = 2
+BACKUP_FLUSH_FACTOR = 2
 """Multiplies a backup's flush limits. It normally flushes where its primary has, so that their digests can be compared.
 Its own limits are only a fallback."""
 NEVER_PROMISED = Monotonic(-math.inf)
@@ -47,7 +47,7 @@ NEVER_PROMISED = Monotonic(-math.inf)
 _log = logging.getLogger(__name__)
 
 
-class Shard:
+class LocalShard:
     """A local replica that implements HostedShard. Call `open` once, and `close` when done."""
 
     def __init__(self, view: ShardView, path: Path, context: ShardContext, promised_from: Monotonic) -> None:
@@ -250,7 +250,7 @@ class Shard:
         if self._replica is None:
             self._summary = None
         elif self._queue is not None:
-            self._queue.patience = 1 if self._replica.is_primary else BACKUP_PATIENCE
+            self._queue.flush_factor = 1 if self._replica.is_primary else BACKUP_FLUSH_FACTOR
             self._queue.buffer.keeps_log = self.view.has_absent or bool(self.view.joining)
         if self._replica is not None and (view := self._replica.view) is not None and view.epoch > self.view.epoch:
             self.view = view  # A direct handoff (replication/handoff.py) arrives before its assignment.
@@ -384,7 +384,7 @@ class Shard:
         return (self._replica.primary_id if self._replica is not None else "") or self.view.primary
 
     @property
-    def primary(self) -> Endpoint:
+    def primary(self) -> NodeAddress:
         return self._context.endpoint(self._primary_id)
 
     @property

@@ -14,11 +14,11 @@ from dataclasses import replace
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.data.replication.interface import Assigned
-from worker_agent.data.replication.primary import State
+from worker_agent.data.replication.primary import PrimaryState
 from worker_agent.data.shards.context import ShardContext
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 
-ACTIVE_STATES = {state.value for state in State if state is not State.HANDED_OFF}
+ACTIVE_STATES = {state.value for state in PrimaryState if state is not PrimaryState.HANDED_OFF}
 
 
 class ShutdownHandoff:
@@ -29,7 +29,7 @@ class ShutdownHandoff:
         self._tasks = BackgroundTasks()
         self._is_started = False
 
-    async def run(self, shards: Iterable[Shard], within_s: float) -> None:
+    async def run(self, shards: Iterable[LocalShard], within_s: float) -> None:
         """Hand off as many shards as possible within the time limit."""
         self._is_started = True
         self.on_assignment(shards)
@@ -39,14 +39,14 @@ class ShutdownHandoff:
                     await asyncio.wait(self._tasks)
         await self._tasks.close()
 
-    def on_assignment(self, shards: Iterable[Shard]) -> None:
+    def on_assignment(self, shards: Iterable[LocalShard]) -> None:
         """Repeat the handoff after a new assignment. Does nothing before `run`."""
         for shard in shards if self._is_started else ():
             if shard.is_primary and not shard.view.is_sealed:
                 self._tasks.spawn(hand_off(shard, self._context))
 
 
-async def hand_off(shard: Shard, context: ShardContext) -> None:
+async def hand_off(shard: LocalShard, context: ShardContext) -> None:
     """Stop a primary for the rest of its epoch, wait until all replicas have applied its log, and notify them.
 
     The shard is sealed as for a split (replication/primary.py). The notification releases the lease that each replica
@@ -59,7 +59,7 @@ async def hand_off(shard: Shard, context: ShardContext) -> None:
     # The primary keeps serving until its epoch is durable.
     while shard.state in ACTIVE_STATES and shard.view.is_sealed:
         await context.changed()
-    if shard.state != State.HANDED_OFF.value or not shard.view.is_sealed:
+    if shard.state != PrimaryState.HANDED_OFF.value or not shard.view.is_sealed:
         return
     message = replication_pb2.ShardMessage(
         shard_id=shard.shard_id, epoch=shard.view.epoch, handoff=shard.handoff_message()

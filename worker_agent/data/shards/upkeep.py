@@ -1,4 +1,4 @@
-"""Look after a worker's disk: announce how full it is, return free pages, and purge the bytes of erased users.
+"""Maintain a worker's disk: report its usage, release free pages, and purge the data of erased users.
 
 Deleted rows stay readable in a store's log, free pages and write-ahead log, and in the commit log. A store notes each
 erasure in the transaction that applies it, so every replica purges itself, also after a crash or a long absence. The
@@ -19,7 +19,7 @@ from coordinator.common.runtime.space import measure_space
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
 from worker_agent.data.shards.host import Shards
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 from worker_agent.data.state.space import FULL, LOW
 from worker_agent.data.storage.store import ShardStore
 
@@ -43,7 +43,7 @@ class DiskUpkeep:
         self._shards = shards
         self.level = 0
         """0, LOW or FULL."""
-        self._purges: WeakKeyDictionary[Shard, tuple[float, str]] = WeakKeyDictionary()
+        self._purges: WeakKeyDictionary[LocalShard, tuple[float, str]] = WeakKeyDictionary()
         """When each shard may be purged again, and why its last attempt failed."""
 
     async def run(self) -> None:
@@ -73,7 +73,7 @@ class DiskUpkeep:
                 with suppress(OSError, CoordinatorError):  # The shard's own writes report a failing disk.
                     await self._shrink(shard)
 
-    async def _purge(self, shard: Shard) -> None:
+    async def _purge(self, shard: LocalShard) -> None:
         loop = asyncio.get_running_loop()
         start_s, (due_s, problem) = loop.time(), self._purges.get(shard, (0.0, ""))
         if not (queue := shard.active_queue()) or not queue.store.needs_purge or start_s < due_s:
@@ -89,7 +89,7 @@ class DiskUpkeep:
             problem = str(error)
         self._purges[shard] = start_s + min((loop.time() - start_s) / PURGE_TIME_SHARE, PURGE_WAIT_S_MAX), problem
 
-    async def _shrink(self, shard: Shard) -> None:
+    async def _shrink(self, shard: LocalShard) -> None:
         while (queue := shard.active_queue()) and queue.store.free_bytes > (0 if self.level else FREE_BYTES_KEPT):
             if not await queue.call(ShardStore.shrink, flushes=False):
                 return
@@ -103,7 +103,7 @@ class DiskUpkeep:
     async def find_remains(self, user: str, generation: int) -> list[str]:
         """Describe the files that may still hold what a user stored before an erasure."""
         found = await self.purge_copies(user, generation)
-        if isinstance(shard := self._shards.locate(key_hash(user)), Shard):
+        if isinstance(shard := self._shards.locate(key_hash(user)), LocalShard):
             is_purged, problem = None, self._purges.get(shard, (0.0, ""))[1]
             if queue := shard.active_queue():
                 is_purged = await queue.call(partial(ShardStore.is_purged, user=user, generation=generation))

@@ -15,7 +15,7 @@ from worker_agent.data.storage.interface import Reader
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class NodeAddress:
     """A worker's ID and address."""
 
     node_id: str = ""
@@ -32,7 +32,7 @@ class Elsewhere:
     """0 if this worker never hosted the shard."""
     epoch: int = 0
     """Highest epoch that this worker has seen for the shard."""
-    primary: Endpoint = Endpoint()
+    primary: NodeAddress = NodeAddress()
     """Last known primary: the handoff successor, or the primary when this replica was removed."""
 
 
@@ -53,7 +53,7 @@ class HostedShard(Protocol):
         ...
 
     @property
-    def primary(self) -> Endpoint:
+    def primary(self) -> NodeAddress:
         """The assigned primary, or the successor after a handoff."""
         ...
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import NotPrimary, OutcomeUnknown
-from coordinator.common.rpc.outbox import Outbox
+from coordinator.common.rpc.send_window import SendWindow
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from worker_agent.data.state.core import Submitted
@@ -34,7 +34,7 @@ class Pipeline:
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
-        self._outbox: Outbox[state_pb2.NumberedOutcome] = Outbox()
+        self._outgoing: SendWindow[state_pb2.NumberedOutcome] = SendWindow()
         self._in_flight = 0
         """Operations received whose response has not been written."""
         self._is_receiving = True
@@ -57,7 +57,7 @@ class Pipeline:
             await reader
         finally:
             self._closed.set()
-            self._outbox.end()
+            self._outgoing.end()
             await self._tasks.close()
 
     def stop(self) -> None:
@@ -76,21 +76,21 @@ class Pipeline:
     async def _read(self, requests: AsyncIterator[state_pb2.PipelineRequest]) -> None:
         try:
             async for request in requests:
-                self._outbox.note_read(request.part)
+                self._outgoing.note_read(request.part)
                 received_at_s = asyncio.get_running_loop().time()
                 for numbered in request.operations:
-                    while self._in_flight >= IN_FLIGHT_MAX or self._outbox.bytes >= RESPONSE_BYTES_MAX:
+                    while self._in_flight >= IN_FLIGHT_MAX or self._outgoing.bytes >= RESPONSE_BYTES_MAX:
                         await self._written.wait()
                     await self._operations.admission.wait_for_slice()
                     self._begin(numbered, received_at_s)
         finally:
             self._is_receiving = False
             if not self._in_flight:
-                self._outbox.end()
+                self._outgoing.end()
 
     async def _write(self, write: Write) -> None:
-        while (outcomes := await self._outbox.take()) is not None:
-            await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outbox.take_ack()))
+        while (outcomes := await self._outgoing.take()) is not None:
+            await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outgoing.take_ack()))
             self._in_flight -= len(outcomes)
             self._written.set()
             self._written = asyncio.Event()
@@ -137,7 +137,7 @@ class Pipeline:
         submitted.add_done_callback(on_done)
 
     def _run_slow(self, number: int, coroutine: Coroutine[Any, Any, Outcome]) -> None:
-        if self._outbox.is_over:
+        if self._outgoing.is_over:
             coroutine.close()
         else:
             self._tasks.spawn(coroutine).add_done_callback(partial(self._on_task_done, number))
@@ -150,7 +150,7 @@ class Pipeline:
             self._respond(number, task.result() if error is None else _internal_error(error))
 
     def _respond(self, number: int, outcome: Outcome | None) -> None:
-        self._outbox.put(state_pb2.NumberedOutcome(number=number, outcome=outcome))
+        self._outgoing.put(state_pb2.NumberedOutcome(number=number, outcome=outcome))
 
 
 def _internal_error(error: BaseException) -> Outcome:

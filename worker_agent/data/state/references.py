@@ -1,4 +1,4 @@
-"""Keep the blobs that state values refer to. Pure.
+"""Track which blobs state values refer to, so that they are not garbage-collected. Pure.
 
 A write that stores a reference also stores a holder for that blob, atomically. It is refused if the collector has
 marked the blob, so a key never refers to a blob that is gone.

@@ -30,7 +30,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
 from coordinator.common.rpc.workers import WorkerLink, WorkerLinks
-from worker_agent.data.state.interface import Elsewhere, Endpoint, HostedShard, ShardHost
+from worker_agent.data.state.interface import Elsewhere, HostedShard, NodeAddress, ShardHost
 
 ASSIGNMENT_WAIT_S = 1.0
 """How long a request waits for an assignment that the sender seems to have already."""
@@ -107,7 +107,7 @@ class Wait(enum.Enum):
 class Forward:
     """Forward the request to the primary."""
 
-    primary: Endpoint
+    primary: NodeAddress
     hint: ShardHint
 
 
@@ -155,7 +155,7 @@ def choose_route(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> 
 def _not_primary(found: HostedShard | Elsewhere, node_id: str) -> NotPrimary:
     shard_name = f"shard {found.shard_id}" if found.shard_id else "the user's shard"
     hint = f"ask {found.primary.node_id}" if found.primary.node_id else "refresh the shard map"
-    primary = found.primary if found.primary.node_id != node_id else Endpoint()
+    primary = found.primary if found.primary.node_id != node_id else NodeAddress()
     return NotPrimary(
         f"{node_id} does not serve {shard_name}; {hint}", primary.node_id, primary.address, found.shard_id
     )

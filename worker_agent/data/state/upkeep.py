@@ -1,4 +1,4 @@
-"""Sweep the trimmed rows of logs, and find the users who are near a limit.
+"""Delete the trimmed rows of logs in the background, and find the users who are near a limit.
 
 A shard's users are examined once when this worker becomes its primary. After that, only those whom a write has marked
 are, so an idle shard costs nothing.

@@ -54,7 +54,7 @@ class Committer(Protocol):
     """A store's queue, as the commit loop sees it."""
 
     store: ShardStore
-    patience: int
+    flush_factor: int
 
     def on_logged(self, error: BaseException | None) -> None:
         """Complete an append. StoreFull means that it was not written; after any other error it may have been."""
@@ -256,7 +256,7 @@ class CommitLoop:
         self._flush_timer, now_s = None, self._loop.time()
         for committer, pin in self._pins.items():
             age_s = now_s - pin.since_s
-            if age_s < FLUSH_AGE_S or (age_s >= committer.patience * FLUSH_AGE_S and committer.request_flush()):
+            if age_s < FLUSH_AGE_S or (age_s >= committer.flush_factor * FLUSH_AGE_S and committer.request_flush()):
                 break
         if self._pins:
             delay_s = next(iter(self._pins.values())).since_s + FLUSH_AGE_S - now_s

@@ -2,7 +2,7 @@
 
 Each database has exactly one writing connection. The event loop reads through a separate connection.
 
-**Durability.** `Writer` picks one of two `synchronous` levels for each transaction:
+**Durability.** `DatabaseWriter` picks one of two `synchronous` levels for each transaction:
 - FULL syncs the *entire* write-ahead log (WAL) before the commit returns, so all earlier commits become durable too. It
   is used for log records, epochs and the end of a copy.
 - NORMAL does not sync. It is used for applied and copied rows, which readers see immediately.
@@ -13,7 +13,7 @@ so they are reapplied from the durable log records.
 
 **Checkpoints.** SQLite syncs the WAL before writing to the database, the database before reusing the WAL, and the new
 WAL header before its first frame. All three hold at FULL and NORMAL and none at OFF, so a live store never uses OFF.
-`Writer` runs the checkpoints itself, because automatic ones hide their errors. On macOS, `fullfsync` makes all of
+`DatabaseWriter` runs the checkpoints, because automatic ones hide their errors. On macOS, `fullfsync` makes all of
 these syncs flush the drive's cache.
 
 **Failures.** After a failed fsync the disk contents are unknown: the kernel drops the dirty pages and the next fsync
@@ -314,7 +314,7 @@ def finalize_database(connection: sqlite3.Connection) -> None:
     connection.close()
 
 
-class Writer:
+class DatabaseWriter:
     """Runs transactions and checkpoints on the writing connection."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection, checkpoint_pages: int) -> None:

@@ -79,7 +79,7 @@ class StoreQueue:
     ) -> None:
         self.store = store
         self.buffer = WriteBuffer(store)
-        self.patience = 1
+        self.flush_factor = 1
         """Multiplies the age and the size at which the buffer is flushed. A backup waits for its primary's digest."""
         self._commits = commits
         self._pool = commits.pools.stores
@@ -241,7 +241,7 @@ class StoreQueue:
         running.set_result(None)
         if error is None:
             self.buffer.append(operation.records)
-            self._wants_flush |= self.buffer.share_used >= self.patience
+            self._wants_flush |= self.buffer.share_used >= self.flush_factor
             self.start()  # First, so that the replica runs once for this append and the apply behind it.
             if not self._is_closed:
                 self._on_event(StoreDone(operation, self.buffer.position))

@@ -1,4 +1,4 @@
-"""Keep copies of stores out of a disk's reserve."""
+"""Prevent copies of stores from using a disk's reserved space."""
 
 from __future__ import annotations
 

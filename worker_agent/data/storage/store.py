@@ -40,9 +40,9 @@ from worker_agent.data.storage.commit_log import Entry, read_entries, select_rep
 from worker_agent.data.storage.database import (
     FORMAT_VERSION,
     UNPURGED_SCHEMA,
+    DatabaseWriter,
     Meta,
     SyncFailed,
-    Writer,
     check_free_space,
     connect_reader,
     connect_writer,
@@ -158,7 +158,7 @@ class ShardStore:
         try:
             with translate_errors(path):
                 connection = connect_writer(path)
-                self._writer = Writer(path, connection, settings.checkpoint_pages)
+                self._writer = DatabaseWriter(path, connection, settings.checkpoint_pages)
         except BaseException:
             self._mark_file.close()
             raise
@@ -520,7 +520,7 @@ class ShardStore:
     def catch_up(self, copy: ShardStore) -> None:
         """Bring an earlier copy of this store to its position, and leave both durable without their WALs.
 
-        The reader must be open (see `Writer.release`).
+        The reader must be open (see `DatabaseWriter.release`).
         """
         start = copy._meta.applied
         if not (self._meta.is_complete and copy._meta.is_complete and self._first <= start + 1 <= self._last + 1):

@@ -56,7 +56,7 @@ _step_scope: ContextVar[_Scope | None] = ContextVar("scope", default=None)
 _tools: ContextVar[tuple[object, ...]] = ContextVar("enclosing tools", default=())
 
 
-class Token(NamedTuple):
+class RecordedNonce(NamedTuple):
     """A random value that is recorded, and so is the same in every attempt."""
 
     value: str
@@ -81,14 +81,14 @@ class Shared(NamedTuple):
         )
 
 
-async def draw_token(ctx: Context, name: str, place: object) -> Token:
+async def draw_token(ctx: Context, name: str, place: object) -> RecordedNonce:
     """Generate a token in a step. Unlike `ctx.uuid`, this may be called from any of a framework's asyncio tasks."""
     drawn = uuid4().hex
 
     async def draw() -> str:
         return drawn
 
-    return Token(value := await Adapter(ctx).step(name, place, draw, role="bookkeeping"), value == drawn)
+    return RecordedNonce(value := await Adapter(ctx).step(name, place, draw, role="bookkeeping"), value == drawn)
 
 
 async def run_step(

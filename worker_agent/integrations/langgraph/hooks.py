@@ -20,7 +20,7 @@ from langgraph.pregel._algo import task_path_str
 from worker_agent.errors import Throttled
 from worker_agent.integrations.langgraph.run import current_run
 from worker_agent.integrations.langgraph.tools import acall_tool, call_tool
-from worker_agent.integrations.langgraph.transcript import Node
+from worker_agent.integrations.langgraph.transcript import GraphNode
 from worker_agent.integrations.langgraph.unfinished import prepare, refuse
 from worker_agent.runtime.outages import find_outage
 from worker_agent.sdk.adapter import block_on
@@ -77,7 +77,7 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
         refuse(run, f"has recorded another task, or other edges, where the graph now runs {task.name!r}")
 
     is_own = "|" not in settings["checkpoint_ns"] and task.name != START and task.path[-1] is not True
-    node = Node(run.transcript, task) if run.transcript and is_own else None
+    node = GraphNode(run.transcript, task) if run.transcript and is_own else None
 
     async def work() -> None:
         async with run.adapter.working(task.name, role="model" if task.retry_policy else "node"):

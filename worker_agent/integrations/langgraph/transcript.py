@@ -51,7 +51,7 @@ class Transcript:
         self.emits_text = emits_text
         self.channels: Mapping[str, Any] = {}
         """The channels of the running graph."""
-        self.nodes: dict[str, Node] = {}
+        self.nodes: dict[str, GraphNode] = {}
         """The nodes whose end is not recorded yet, by the id of their LangGraph task."""
         self.lock = asyncio.Lock()
         """Held from a node's last text to its note, because a turn has only one draft."""
@@ -75,7 +75,7 @@ class Transcript:
         return all(end == END for start, end in builder.edges if start == name)
 
 
-class Node(AsyncCallbackHandler):
+class GraphNode(AsyncCallbackHandler):
     """One running top-level node of the graph. It is also a callback handler that receives the model's tokens."""
 
     run_inline = True

@@ -21,7 +21,7 @@ from worker_agent.runtime.browser.process import BrowserProcess
 from worker_agent.runtime.browser.sessions import Sessions
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import Policy
+from worker_agent.sandbox.policy import EgressPolicy
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -48,7 +48,7 @@ class BrowserPool:
 
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings.browser
-        self._network = Network("browser", Policy(self.settings.allowed_hosts, self.settings.blocked_hosts))
+        self._network = Network("browser", EgressPolicy(self.settings.allowed_hosts, self.settings.blocked_hosts))
         self._tabs = [asyncio.Semaphore(self.settings.tabs_max) for _ in range(self.settings.browsers)]
         self._current: dict[int, _PooledBrowser] = {}
         self._running: set[_PooledBrowser] = set()

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from coordinator.common.model.errors import BackendUnavailable, ConfigError
-from worker_agent.runtime.cache.stores import DiskStore, PostgresStore, RedisStore, Store
+from worker_agent.runtime.cache.stores import CacheStore, DiskStore, PostgresStore, RedisStore
 from worker_agent.runtime.resources import SdkSettings
 
 PRIVATE = "user-"
@@ -28,8 +28,8 @@ def disk_path(settings: SdkSettings) -> Path:
     return Path(settings.directory, "cache", "entries.db")
 
 
-def _open_stores(settings: SdkSettings, is_disk_only: bool) -> dict[str, Store]:
-    options, stores = settings.cache, dict[str, Store]()
+def _open_stores(settings: SdkSettings, is_disk_only: bool) -> dict[str, CacheStore]:
+    options, stores = settings.cache, dict[str, CacheStore]()
     for name, store, url in (
         ("redis", RedisStore, options.redis_url),
         ("postgres", PostgresStore, options.postgres_url),
@@ -46,7 +46,7 @@ async def erase_entries(settings: SdkSettings, user: str, *, is_disk_only: bool 
     """Delete a user's entries from the lower tiers that this worker uses. Raises BackendUnavailable."""
     stores, problems = await asyncio.to_thread(_open_stores, settings, is_disk_only), []  # Imports are slow.
 
-    async def erase(name: str, store: Store) -> None:
+    async def erase(name: str, store: CacheStore) -> None:
         try:
             await asyncio.wait_for(store.delete_prefix(key_prefix(settings, user)), ERASE_TIMEOUT_S)
         except Exception as error:  # Its message may quote a password.

@@ -21,7 +21,7 @@ SWEEP_EVERY = 100
 """A SQL store deletes expired rows once in this many writes."""
 
 
-class Store(Protocol):
+class CacheStore(Protocol):
     """A key-value store with expiry. Any method may raise or hang while the store is down."""
 
     async def get(self, key: str) -> bytes | None:

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from coordinator.common.model.clock import Clock
 from worker_agent.runtime.cache.encryption import PREFIX_CHARS, Cipher
-from worker_agent.runtime.cache.stores import Store
+from worker_agent.runtime.cache.stores import CacheStore
 
 TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.5
@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 class Tier:
     """Never raises. After a failure the store is skipped until a background probe succeeds."""
 
-    def __init__(self, name: str, store: Store, ttl_s: float) -> None:
+    def __init__(self, name: str, store: CacheStore, ttl_s: float) -> None:
         self.name = name
         self.ttl_s = ttl_s
         self._store = store

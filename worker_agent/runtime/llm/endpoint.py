@@ -17,11 +17,11 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from worker_agent.runtime.batching import Batcher
+from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.llm.errors import ModelError, ModelOutage, event_error, is_sent, status_error, transport_error
 from worker_agent.runtime.llm.health import OpenRequest, watch_request
-from worker_agent.runtime.llm.providers import Account, Providers, record_rate_limit
-from worker_agent.runtime.llm.reading import MALFORMED, Reading
+from worker_agent.runtime.llm.providers import KeyOwner, Providers, record_rate_limit
+from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.llm.recognition import environment_keys, keys_of
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metrics import record
@@ -38,19 +38,19 @@ BATCH_WAIT_S = 0.01
 
 
 @dataclass
-class Call:
+class EndpointCall:
     """One request of `ctx.llm`."""
 
     api: str
     """Its path, such as "chat/completions"."""
     body: dict[str, Any]
-    reading: Reading
+    reading: PartialReply
     emit: Callable[[str], Awaitable[None]] | None = None
     """Receives each piece of text. None if the reply is not streamed."""
     emit_reasoning: Callable[[str], Awaitable[None]] | None = None
 
 
-class Endpoint:
+class ModelEndpoint:
     """The configured endpoint. Call `prepare` before each request."""
 
     def __init__(self, settings: SdkSettings) -> None:
@@ -59,7 +59,7 @@ class Endpoint:
         self._host = urlsplit(self.url).hostname or ""
         self._client: AsyncOpenAI | None = None
         self._creating = asyncio.Lock()
-        self._batchers: WeakValueDictionary[str, Batcher] = WeakValueDictionary()
+        self._batchers: WeakValueDictionary[str, TaskBatcher] = WeakValueDictionary()
         self._batch_size = self.settings.batch_size
         self.providers = Providers()
         self._http: Any = None
@@ -70,18 +70,18 @@ class Endpoint:
         return "max_completion_tokens" if self._host.endswith((".openai.com", ".azure.com")) else "max_tokens"
 
     @property
-    def account(self) -> Account:
+    def account(self) -> KeyOwner:
         """The account of the prepared client."""
         assert self._client is not None
-        return Account(frozenset([self._client.api_key]))
+        return KeyOwner(frozenset([self._client.api_key]))
 
-    def account_of(self, request: Any) -> Account:
+    def account_of(self, request: Any) -> KeyOwner:
         """Return the account of any client's HTTP request. It is shared if the worker was given its keys."""
         keys = keys_of(request) or frozenset([NO_KEY])
         if (unknown := keys - environment_keys()) and str(request.url).startswith(f"{self.url.rstrip('/')}/"):
             with suppress(ConfigError):
                 unknown -= {self._read_key()}
-        return Account(keys, is_shared=not unknown)
+        return KeyOwner(keys, is_shared=not unknown)
 
     async def prepare(self) -> None:
         """Load the client and the current key. Raises ConfigError."""
@@ -96,7 +96,7 @@ class Endpoint:
         if self._client is not None:
             await self._client.close()
 
-    async def send(self, call: Call) -> None:
+    async def send(self, call: EndpointCall) -> None:
         """Send a request of the Chat Completions or Responses API, and read the reply."""
         # `post` with plain JSON passes on any server's own parameters, and skips the library's costly type conversions.
         with watch_request(self._host) as request, self._request([call]) as client:
@@ -115,13 +115,13 @@ class Endpoint:
         request = self._http.build_request("POST", url, content=content, headers=headers, timeout=self._client.timeout)
         return request, partial(self._http.send, request, stream=True)
 
-    async def complete(self, call: Call) -> None:
+    async def complete(self, call: EndpointCall) -> None:
         """Send a completion request along with others that have the same parameters, and fill in `call.reply`."""
         key = json.dumps([self._batch_size, call.body | {"prompt": ""}], sort_keys=True)
-        batcher = self._batchers.setdefault(key, Batcher(self._complete_batch, self._batch_size, BATCH_WAIT_S))
+        batcher = self._batchers.setdefault(key, TaskBatcher(self._complete_batch, self._batch_size, BATCH_WAIT_S))
         await batcher.run({"calls": call})
 
-    async def _complete_batch(self, calls: list[Call]) -> list[BaseException | None]:
+    async def _complete_batch(self, calls: list[EndpointCall]) -> list[BaseException | None]:
         """Return each call's error or None. One bad prompt must not fail the tasks of other users."""
         if len(calls) > 1:
             try:
@@ -136,7 +136,7 @@ class Endpoint:
             self._batch_size = max(1, self._batch_size // 2)
         return errors
 
-    async def _send_prompts(self, calls: list[Call]) -> None:
+    async def _send_prompts(self, calls: list[EndpointCall]) -> None:
         prompts = [call.body["prompt"] for call in calls]
         body = calls[0].body | {"prompt": prompts if len(calls) > 1 else prompts[0]}
         with watch_request(self._host), self._request(calls) as client:
@@ -147,7 +147,7 @@ class Endpoint:
                 call.reading.read((response if len(calls) == 1 else {}) | {"choices": [choice]})
 
     @contextmanager
-    def _request(self, calls: list[Call]) -> Iterator[AsyncOpenAI]:
+    def _request(self, calls: list[EndpointCall]) -> Iterator[AsyncOpenAI]:
         """Translate the errors of one HTTP request. Their causes are dropped, because they may quote the key."""
         import openai
 
@@ -204,7 +204,7 @@ async def _record_rate_limit(response: Any) -> None:
 
 
 async def _stream(
-    client: AsyncOpenAI, call: Call, emit: Callable[[str], Awaitable[None]], request: OpenRequest
+    client: AsyncOpenAI, call: EndpointCall, emit: Callable[[str], Awaitable[None]], request: OpenRequest
 ) -> None:
     from openai import AsyncStream
 

@@ -25,12 +25,12 @@ from typing import Any
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import Suspended, Throttled
 from worker_agent.runtime.llm import requests_adapter
-from worker_agent.runtime.llm.endpoint import Endpoint
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import event_error, is_sent, status_error, transport_error
 from worker_agent.runtime.llm.framing import Framing
 from worker_agent.runtime.llm.health import OpenRequest, watch_request
-from worker_agent.runtime.llm.providers import Account, host_of, record_rate_limit
-from worker_agent.runtime.llm.reading import MALFORMED, Reading
+from worker_agent.runtime.llm.providers import KeyOwner, host_of, record_rate_limit
+from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.llm.recording import Recording
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
@@ -49,13 +49,13 @@ class Exchange:
     """One request and its response. Call `send` or `send_blocking` once."""
 
     def __init__(
-        self, meter: Meter, http: Any, request: ModelRequest, account: Account, is_trusted: bool = True
+        self, meter: Meter, http: Any, request: ModelRequest, account: KeyOwner, is_trusted: bool = True
     ) -> None:
         """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less."""
         self._meter = meter
         self._is_trusted = is_trusted
-        self._providers = meter.resources.get(Endpoint).providers
-        self._reading = Reading(request)
+        self._providers = meter.resources.get(ModelEndpoint).providers
+        self._reading = PartialReply(request)
         self._recording = Recording(meter.replay, http)
         self._admitted: Future[Any] = _signal()
         """Resolves to None to send the request, to an exception to refuse it, or to the recorded response."""
@@ -194,7 +194,7 @@ class Exchange:
 
     async def _recall(self) -> Any:
         """Return the recorded response, and record the call as cached and free."""
-        response, reading = self._recording.response(), Reading(self._reading.request)
+        response, reading = self._recording.response(), PartialReply(self._reading.request)
         with suppress(*MALFORMED):
             if not self._has_events(response):
                 reading.read(json.loads(response.read()))
@@ -336,7 +336,7 @@ class Exchange:
                 self._settled.add_done_callback(lambda _: self._buffer.put(last))
 
     def _start_pump_thread(self, response: Any) -> None:
-        if isinstance(response, requests_adapter.Response):
+        if isinstance(response, requests_adapter.HttpResponse):
             pump = partial(self._pump_blocking, response.chunks(), iter, response.close)
             response.redirect(_BufferedStream(None, self._buffer, self._close))
         else:

@@ -14,7 +14,7 @@ from typing import Any
 from worker_agent.runtime.imports import patch_on_import
 from worker_agent.runtime.llm import requests_adapter
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
-from worker_agent.runtime.llm.endpoint import Endpoint
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe, without_invalid_counts
 from worker_agent.runtime.llm.recognition import billed_api, meterable
@@ -112,7 +112,7 @@ def _exchange(request: Any) -> Exchange | None:
     if not (meter := current_owner.get().meter):
         _count_unattributed("a model call was made outside a running task")
         return None
-    (api, body), endpoint = call, meter.resources.get(Endpoint)
+    (api, body), endpoint = call, meter.resources.get(ModelEndpoint)
     address, size = f"{url.scheme}://{url.netloc.decode()}{url.path}", int(request.headers.get("content-length", 0))
     limit = endpoint.settings.reply_tokens_max or PLAIN_TOKENS  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from cachetools import LRUCache
 
 from worker_agent.runtime.llm.errors import ModelError
-from worker_agent.runtime.llm.reading import Reading
+from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
@@ -23,7 +23,7 @@ KEYS_MAX = 4_096
 
 
 @dataclass(frozen=True)
-class Account:
+class KeyOwner:
     """Whose keys a request carries."""
 
     keys: frozenset[str] = field(repr=False)
@@ -38,7 +38,7 @@ class Providers:
         self._sole_users: LRUCache[int, str] = LRUCache(KEYS_MAX)
         """The only user of each host and key, by their hash, or "" if there are several."""
 
-    def note_user(self, request: ModelRequest, account: Account, user: str) -> bool:
+    def note_user(self, request: ModelRequest, account: KeyOwner, user: str) -> bool:
         """Record who uses an account, and return whether its failures concern the operator.
 
         One user's own key must not raise an alert. A key that the app fetches itself, as from a vault, must.
@@ -49,7 +49,7 @@ class Providers:
         return not self._sole_users[key]
 
     @asynccontextmanager
-    async def call(self, meter: Meter, reading: Reading, sent_at_s: float = 0) -> AsyncIterator[None]:
+    async def call(self, meter: Meter, reading: PartialReply, sent_at_s: float = 0) -> AsyncIterator[None]:
         """Meter and time the request that the block sends. `sent_at_s` is its `perf_counter` time if already sent."""
         request = reading.request
         async with meter.call(request, reading.response, is_sent=bool(sent_at_s)):

@@ -18,12 +18,12 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks.pacing import OverBudget, Pace
+from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView
 from worker_agent.runtime.llm import proxy_rules
 from worker_agent.runtime.llm.defaults import reply_tokens
-from worker_agent.runtime.llm.endpoint import Endpoint
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage
 from worker_agent.runtime.llm.exchange import DRAIN_S, Exchange
 from worker_agent.runtime.llm.formats import describe
@@ -61,7 +61,7 @@ class Proxy:
     def __init__(
         self,
         meter: Meter,
-        endpoint: Endpoint,
+        endpoint: ModelEndpoint,
         models: Sequence[str],
         extra_fields: Sequence[str],
         programs: Programs | None,
@@ -207,7 +207,7 @@ class Proxy:
 
         endpoint = self._endpoint
         try:
-            await in_thread(Pace(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
+            await in_thread(JsonBudget(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
             asked = proxy_rules.check(api, json.loads(text), self.models, self._extra_fields)
             limit = reply_tokens(endpoint.settings, asked)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, limit)

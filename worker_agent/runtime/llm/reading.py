@@ -22,7 +22,7 @@ _REASONING_FIELDS = ("reasoning_content", "reasoning", "reasoning_details", "thi
 _ENDS = ("response.completed", "response.incomplete", "response.failed")
 
 
-class Reading:
+class PartialReply:
     """As much of a reply as has arrived, so that an interrupted call can be charged."""
 
     def __init__(self, request: ModelRequest) -> None:

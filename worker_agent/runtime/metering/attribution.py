@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(eq=False)
-class Owner:
+class ChargedAttempt:
     """The attempt that model calls are charged to.
 
     `context` and `meter` are None after its end, and in a hook, health check or batch handler.
@@ -28,7 +28,7 @@ class Owner:
     """The top-level package of the handler."""
 
 
-PROCESS = Owner()
+PROCESS = ChargedAttempt()
 """The owner of code that has inherited no other, such as the app's import."""
 current_owner = ContextVar("owner", default=PROCESS)
 is_metered = ContextVar("is_metered", default=False)
@@ -48,7 +48,7 @@ def already_metered() -> Iterator[None]:
 
 
 @contextmanager
-def owned_by(owner: Owner) -> Iterator[None]:
+def owned_by(owner: ChargedAttempt) -> Iterator[None]:
     """Attribute the block to an owner. Work that the block leaves running belongs to no task afterwards."""
     token = current_owner.set(owner)
     try:

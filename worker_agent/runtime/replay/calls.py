@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from coordinator.features.tasks.pacing import count_items
+from coordinator.features.tasks.json_budget import count_items
 from worker_agent.errors import (
     NeedsOwnProcess,
     NonDeterministic,
@@ -37,14 +37,14 @@ from worker_agent.runtime.replay.branches import Branches, started_tasks
 from worker_agent.runtime.replay.committed import Committed, outline
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.replay.files import StepFiles
-from worker_agent.runtime.replay.identity import Identity, current_paths, digest, without_paths
-from worker_agent.runtime.replay.journal import NOTES, PART, Journal, Record, Role
+from worker_agent.runtime.replay.identity import CallIdentity, current_paths, digest, without_paths
+from worker_agent.runtime.replay.journal import NOTES, PART, CallRecord, Journal, Role
 from worker_agent.runtime.replay.order import Order, settle
 from worker_agent.runtime.replay.output import Output, Position, to_ranges
 from worker_agent.runtime.replay.reads import Reads
 from worker_agent.runtime.replay.scopes import Scope
 from worker_agent.runtime.replay.waits import Approvals, Pending, WaitEnd, Waits, Work
-from worker_agent.runtime.replay.writer import Writer
+from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.requests import (
     Changes,
     Checkpoint,
@@ -107,7 +107,7 @@ class Replay:
         self.waits = Waits(self, runtime)
         self.files = StepFiles(self.fail)
         self._output = Output()
-        self.writer = Writer(runtime, self.journal, self._output, self.abort)
+        self.writer = JournalWriter(runtime, self.journal, self._output, self.abort)
         self.commits_passed = 0
         self.covers = 0
         """The number of open `Adapter.covered` blocks. Steps and reads that begin in one are not ordered."""
@@ -277,7 +277,7 @@ class Replay:
         except Exception as error:
             self.fail(error)
 
-    def _pause(self, missing: Record, action: str) -> None:
+    def _pause(self, missing: CallRecord, action: str) -> None:
         what = {"read": "a read of", "wait": "the wait", "wake": "the end of"}.get(missing.kind, "step")
         difference = f"the journal has {what} {missing.name!r} next, but the handler {action}"
         if key := self.journal.stale_key:
@@ -307,16 +307,16 @@ class Replay:
 
     # Calls
 
-    def _begin(self, kind: EntryKind, scope: Scope, path: str, name: str, role: Role) -> Record:
+    def _begin(self, kind: EntryKind, scope: Scope, path: str, name: str, role: Role) -> CallRecord:
         self.check()
         # A wait stays ordered even in a `covered` block, because its commit point follows it.
         is_covered = scope.is_covered or (self.covers and kind in ("step", "read"))
-        record = Record(kind, path, name, role, self.order.returned, is_ordered=not is_covered)
+        record = CallRecord(kind, path, name, role, self.order.returned, is_ordered=not is_covered)
         record.started_ms = _now_ms()
         return record
 
     async def _call(
-        self, call: Record, execute: Callable[[], Awaitable[Any]], decode: Callable[[Record, str], Any]
+        self, call: CallRecord, execute: Callable[[], Awaitable[Any]], decode: Callable[[CallRecord, str], Any]
     ) -> Any:
         """Replay a call's entry through `decode` if it has one. Otherwise run `execute`, which must call `_end`."""
         recorded = self.journal.unclaimed.pop(call.path, None)
@@ -341,7 +341,7 @@ class Replay:
             elif call.number and call.checkpoint:
                 pass  # The result is being stored with its checkpoint, so a replay must not repeat the turn.
             elif not self._error:  # Record the cancellation. It replaces any outcome that the handler has not seen.
-                record = Record("failure", call.path, call.name, call.role, call.began, value=store_failure(error))
+                record = CallRecord("failure", call.path, call.name, call.role, call.began, value=store_failure(error))
                 record.started_ms, record.finished_ms = call.started_ms, _now_ms()
                 record.details = call.details if call.kind == "step" else []
                 self.order.add(self.journal.add(record))
@@ -349,7 +349,7 @@ class Replay:
         finally:
             self.order.open_calls -= 1
 
-    async def _claim(self, record: Record, decode: Callable[[Record, str], Any]) -> Any:
+    async def _claim(self, record: CallRecord, decode: Callable[[CallRecord, str], Any]) -> Any:
         value = None
 
         async def load() -> None:
@@ -368,7 +368,7 @@ class Replay:
             raise cast(Exception, restore_failure(record.value, record.name))
         return value
 
-    async def _end(self, call: Record, write: Callable[[], Awaitable[None]] | None = None) -> None:
+    async def _end(self, call: CallRecord, write: Callable[[], Awaitable[None]] | None = None) -> None:
         """Record a call's outcome, and wait until it may return. Without `write`, it shares the next write."""
         if self.order.is_replaying:
             if self._may_overtake(call):
@@ -382,11 +382,11 @@ class Replay:
         self.order.add(self.journal.add(call))
         await self.order.turn(call, write and write())
 
-    def _may_overtake(self, call: Record) -> bool:
+    def _may_overtake(self, call: CallRecord) -> bool:
         """Return whether a new call may run during the replay."""
         return call.role == "read" or (call.role == "model" and bool(self.journal.stale_key))
 
-    async def loaded(self, record: Record) -> str:
+    async def loaded(self, record: CallRecord) -> str:
         """Return an entry's value, downloaded if it is large."""
         if not parse_reference(record.value):
             return record.value
@@ -429,7 +429,7 @@ class Replay:
 
     async def step(
         self,
-        identity: Identity,
+        identity: CallIdentity,
         function: Callable[[], Awaitable[Any]],
         result_type: ResultType,
         *,
@@ -467,7 +467,7 @@ class Replay:
                 await self._end(call, self.writer.flush)
             return value
 
-        def decode(record: Record, text: str) -> Any:
+        def decode(record: CallRecord, text: str) -> Any:
             try:
                 return result_type.decode(self.admit(self.files.with_path(text)))
             except ValueError as error:
@@ -508,7 +508,7 @@ class Replay:
         """The innermost step in flight around the current code."""
         return _work.get()
 
-    async def _run(self, call: Record, step: Scope, function: Callable[[], Awaitable[Any]], has_files: bool) -> Any:
+    async def _run(self, call: CallRecord, step: Scope, function: Callable[[], Awaitable[Any]], has_files: bool) -> Any:
         self._output.restart_step(step.path)
         if self._output.unsent and not self.order.is_replaying:
             await self.writer.flush_output()
@@ -544,16 +544,16 @@ class Replay:
             text = await self._required(store_value(TaskBlobs(self._runtime), text))
         return text
 
-    def peek(self, identity: Identity) -> Record | None:
+    def peek(self, identity: CallIdentity) -> CallRecord | None:
         """Return the result that `step` would replay if it were called now."""
         record = self.journal.unclaimed.get(self.scope.peek_path(identity.digest))
         return record if record and record.kind == "step" else None
 
-    def unclaimed_steps(self) -> list[Record]:
+    def unclaimed_steps(self) -> list[CallRecord]:
         """Return the results that this attempt has not asked for yet."""
         return [each for each in self.journal.unclaimed.values() if each.kind == "step"]
 
-    def reopen(self, record: Record) -> None:
+    def reopen(self, record: CallRecord) -> None:
         """Drop a step's entry so that it runs again. Later entries need no claim, because its result will differ."""
         later = [each for each in self.journal.unclaimed.values() if each.began >= record.number]
         self.journal.revise([record.number], [each.number for each in later])
@@ -609,7 +609,7 @@ class Replay:
                 raise
             return decode(end, end.value)
 
-        def decode(record: Record, value: str) -> WaitEnd | None:
+        def decode(record: CallRecord, value: str) -> WaitEnd | None:
             return WaitEnd(record.details[0], value, "".join(record.details[2:])) if record.details else None
 
         started_ms, end_ms = await self._call(start, begin, lambda record, text: (record.started_ms, int(text)))
@@ -641,9 +641,9 @@ class Replay:
         record = self.journal.values.get(name)
         return json.loads(await self.loaded(record)) if record else None
 
-    def remember(self, name: str, value: Any, role: Role = "bookkeeping") -> Record:
+    def remember(self, name: str, value: Any, role: Role = "bookkeeping") -> CallRecord:
         """Record a JSON value with the next write. A `name` under a step's path lasts only until that step ends."""
-        record = Record("value", name, "", role, self.order.returned, value=json.dumps(value))
+        record = CallRecord("value", name, "", role, self.order.returned, value=json.dumps(value))
         self.journal.values[name] = record
         return self.journal.add(record)
 
@@ -663,7 +663,7 @@ class Replay:
         del self.journal.values[slot]  # Only a later attempt asks for it.
         asyncio.get_running_loop().call_later(CACHE_DELAY_S, self._write_cache)
 
-    def _note_cached(self, record: Record) -> None:
+    def _note_cached(self, record: CallRecord) -> None:
         for scope in self.scope.chain():
             scope.cached_calls.append(record.number)
 
@@ -682,7 +682,7 @@ class Replay:
         events: Sequence[JournalEntry],
     ) -> None:
         """See `Adapter.note`."""
-        record = Record("step", f"{NOTES}{topic}/{number}", name, "bookkeeping", value=await self._stored(text))
+        record = CallRecord("step", f"{NOTES}{topic}/{number}", name, "bookkeeping", value=await self._stored(text))
         record.logs, record.is_progress, record.started_ms = logs, is_progress, _now_ms()
         record.events = events
         await self._end(record, self.writer.flush)
@@ -757,7 +757,9 @@ class Replay:
         with self._enter(self._root):
             self.check()
         changes, journal = self.changes, self.journal
-        record = Record("commit", path or f"/{journal.commits}", path and "ctx.commit", "effect", self.order.returned)
+        record = CallRecord(
+            "commit", path or f"/{journal.commits}", path and "ctx.commit", "effect", self.order.returned
+        )
         record.value, record.is_ordered = json.dumps(outline(changes), separators=(",", ":")), True
         self.order.returned, journal.commits, journal.stale_key = journal.add(record).number, journal.commits + 1, ""
         self.writer.send(changes)
@@ -773,7 +775,7 @@ class Replay:
         while self.copies:
             self.remember(*self.copies.popitem())
 
-    def _pass_commit(self, record: Record) -> None:
+    def _pass_commit(self, record: CallRecord) -> None:
         """Replay a commit point: discard the changes that it committed, and keep any that a deployment has added."""
         try:
             rest = self._committed.uncommitted(record.value, self.changes)

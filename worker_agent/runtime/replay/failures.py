@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic_core import PydanticCustomError, ValidationError
 
-from coordinator.features.tasks.pacing import OverBudget, limited
+from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.payloads import to_json
 
 PART_CHARS_MAX = 8_000

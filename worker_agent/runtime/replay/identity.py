@@ -28,7 +28,7 @@ PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default=())
 
 
-class Identity(NamedTuple):
+class CallIdentity(NamedTuple):
     """What identifies a call, except for its enclosing step and its position among equal calls."""
 
     name: str
@@ -54,7 +54,7 @@ def without_paths(text: str) -> str:
     return text
 
 
-def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Identity:
+def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallIdentity:
     """Return the identity of a call of `ctx.step`."""
     while isinstance(function, partial):
         args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
@@ -80,7 +80,7 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
 
     inputs = [name, _name(function), [*map(show, args)], dict(zip(kwargs, map(show, kwargs.values()), strict=True))]
     is_model = _MODEL_MODULES.fullmatch(getattr(function, "__module__", None) or "")
-    return Identity(name, digest(inputs), is_opaque, "model" if is_model else "effect", is_constant)
+    return CallIdentity(name, digest(inputs), is_opaque, "model" if is_model else "effect", is_constant)
 
 
 def _name(value: Any) -> str:

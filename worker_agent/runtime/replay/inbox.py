@@ -23,8 +23,8 @@ from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.model import TAKEN_MAX
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.identity import Identity, digest
-from worker_agent.runtime.replay.journal import Record
+from worker_agent.runtime.replay.identity import CallIdentity, digest
+from worker_agent.runtime.replay.journal import CallRecord
 from worker_agent.runtime.replay.order import settle
 from worker_agent.runtime.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.values.blobs import TaskBlobs
@@ -92,12 +92,12 @@ class Inbox:
         try:
             async with self._taking:
                 return await self._take(
-                    Identity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True, "bookkeeping")
+                    CallIdentity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True, "bookkeeping")
                 )
         finally:
             self._holds.discard(hold)
 
-    async def _take(self, identity: Identity) -> list[PendingMessage]:
+    async def _take(self, identity: CallIdentity) -> list[PendingMessage]:
         replay, restarts = self._replay, self._invocation.restarts
         room = TAKEN_MAX - len(replay.changes.taken)
         revised: dict[str, Any] | None = None
@@ -135,7 +135,7 @@ class Inbox:
         self._taken_at = replay.commits_passed
         return taken
 
-    def _unclaimed_takes(self) -> list[Record]:
+    def _unclaimed_takes(self) -> list[CallRecord]:
         return [each for each in self._replay.unclaimed_steps() if each.name.startswith(STEP_NAME)]
 
     @asynccontextmanager

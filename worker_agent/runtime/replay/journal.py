@@ -31,7 +31,7 @@ _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 @dataclass(eq=False, slots=True)
-class Record:
+class CallRecord:
     """A call and, once it has ended, its outcome."""
 
     kind: EntryKind
@@ -77,13 +77,13 @@ class Journal:
     """What earlier attempts have recorded, and what this one has not written yet."""
 
     def __init__(self) -> None:
-        self.unclaimed: dict[str, Record] = {}
+        self.unclaimed: dict[str, CallRecord] = {}
         """The entries of earlier attempts that the handler has not claimed yet, by path, oldest first."""
-        self.values: dict[str, Record] = {}
+        self.values: dict[str, CallRecord] = {}
         """The entries from `Replay.remember`, by name."""
         self.unfinished: set[str] = set()
         """The paths of the steps that a replay must enter to claim the entries inside."""
-        self.unsent: list[Record] = []
+        self.unsent: list[CallRecord] = []
         self.last_number = 0
         self.commits = 0
         self.stale_key = ""
@@ -92,11 +92,11 @@ class Journal:
 
     def load(self, entries: Iterable[JournalEntry]) -> None:
         """Load the entries of earlier attempts, and forget the failures that a retry should try again."""
-        records: dict[int, Record] = {}
-        segment: list[Record] = []
+        records: dict[int, CallRecord] = {}
+        segment: list[CallRecord] = []
         for entry in entries:
             path, role, *fields = json.loads(entry.key)
-            record = Record(entry.kind, path, entry.name, role, *fields)
+            record = CallRecord(entry.kind, path, entry.name, role, *fields)
             record.value, record.started_ms = entry.value, entry.started_unix_ms
             record.finished_ms, self.last_number = entry.finished_unix_ms, record.number
             if record.kind == "revision":
@@ -116,7 +116,7 @@ class Journal:
         self._forget_failures(records, segment)
         self._index(records.values())
 
-    def _forget_failures(self, records: dict[int, Record], segment: list[Record]) -> None:
+    def _forget_failures(self, records: dict[int, CallRecord], segment: list[CallRecord]) -> None:
         """Drop recorded failures so that their steps run again, except those that the handler may have compensated for.
 
         A failure is kept if a call that began after it, in the same enclosing step or handler, has succeeded. Reads and
@@ -149,7 +149,7 @@ class Journal:
                 released.append(each.number)
         _revise(records, segment, self.revise(dropped, released))
 
-    def _index(self, records: Iterable[Record]) -> None:
+    def _index(self, records: Iterable[CallRecord]) -> None:
         for record in records:
             self.unclaimed.pop(record.path, None)
             (self.values if record.kind == "value" else self.unclaimed)[record.path] = record
@@ -159,15 +159,15 @@ class Journal:
                 record.is_ordered = not any(each in self.unclaimed for each in ancestors)
                 self.unfinished.update(ancestors if record.is_ordered else ())
 
-    def add(self, record: Record) -> Record:
+    def add(self, record: CallRecord) -> CallRecord:
         """Number a call that has ended, and send it with the next write."""
         record.number = self.last_number = self.last_number + 1
         self.unsent.append(record)
         return record
 
-    def revise(self, dropped: list[int], released: list[int], stale_key: str = "") -> Record:
+    def revise(self, dropped: list[int], released: list[int], stale_key: str = "") -> CallRecord:
         """Add a revision. `stale_key` also drops that key's reads, and releases model calls, since the last commit."""
-        return self.add(Record("revision", "", stale_key, "bookkeeping", value=_encode([dropped, released])))
+        return self.add(CallRecord("revision", "", stale_key, "bookkeeping", value=_encode([dropped, released])))
 
     def discard_inside(self, path: str) -> None:
         """Leave out the unsent reads and values inside a step that has finished, because no replay enters it."""
@@ -178,7 +178,7 @@ class Journal:
                 if each.kind not in ("read", "value") or not each.path.startswith(f"{path}/")
             ]
 
-    def to_entry(self, record: Record) -> JournalEntry:
+    def to_entry(self, record: CallRecord) -> JournalEntry:
         """Convert a record to its stored form. Call it in log order, because repeated read values are abbreviated."""
         value = record.value
         if record.kind == "read":
@@ -189,7 +189,7 @@ class Journal:
         return JournalEntry(record.kind, _encode(key), record.name, value, record.started_ms, record.finished_ms)
 
 
-def _revise(records: dict[int, Record], segment: list[Record], revision: Record) -> None:
+def _revise(records: dict[int, CallRecord], segment: list[CallRecord], revision: CallRecord) -> None:
     dropped, released = json.loads(revision.value)
     if revision.name:
         dropped += [each.number for each in segment if each.kind == "read" and each.name == revision.name]

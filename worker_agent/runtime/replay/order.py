@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
 from worker_agent.runtime.replay.branches import Branches
-from worker_agent.runtime.replay.journal import Record
+from worker_agent.runtime.replay.journal import CallRecord
 
 TURNS = 16
 """Enough for a result to pass through a few levels of `gather`, `wait` or queues."""
@@ -32,7 +32,7 @@ class Order:
     """The ordered calls of one attempt that have not returned yet."""
 
     def __init__(
-        self, branches: Branches, on_commit: Callable[[Record], None], on_stuck: Callable[[Record, str], None]
+        self, branches: Branches, on_commit: Callable[[CallRecord], None], on_stuck: Callable[[CallRecord, str], None]
     ) -> None:
         """`on_commit` gets each replayed commit point. `on_stuck` gets an unclaimed entry, and what ran instead."""
         self.returned = 0
@@ -45,10 +45,10 @@ class Order:
         self._on_commit = on_commit
         self._on_stuck = on_stuck
         self._loop = asyncio.get_running_loop()
-        self._queue: OrderedDict[Record, asyncio.Future[None] | bool] = OrderedDict()
+        self._queue: OrderedDict[CallRecord, asyncio.Future[None] | bool] = OrderedDict()
         """The calls in the order of their return. The value is a future while the caller waits for its turn. Otherwise
         it is True if no caller is needed, and False if the caller has not arrived yet."""
-        self._unclaimed: OrderedDict[Record, None] = OrderedDict()
+        self._unclaimed: OrderedDict[CallRecord, None] = OrderedDict()
         """The entries that the handler has not claimed, in the order in which their calls began."""
         self._last_loaded = 0
         self._new_calls: dict[asyncio.Future[None], str] = {}
@@ -56,7 +56,7 @@ class Order:
         self._turns_left = 0
         self._timer: asyncio.TimerHandle | asyncio.Future[None] | None = None
 
-    def load(self, records: Iterable[Record], last_number: int) -> None:
+    def load(self, records: Iterable[CallRecord], last_number: int) -> None:
         """Queue the entries of earlier attempts. The commit point of a wait needs no claim, as it follows its start."""
         self._queue.update((each, each.kind == "commit" and not each.name) for each in records if each.is_ordered)
         unclaimed = (each for each, may_pass in self._queue.items() if not may_pass)
@@ -74,14 +74,14 @@ class Order:
         """Whether the handler has reacted to every call that has ended."""
         return not self._queue and not self._turns_left
 
-    def add(self, record: Record) -> None:
+    def add(self, record: CallRecord) -> None:
         """Queue a call that has just ended. If it is ordered, call `turn` next."""
         if record.is_ordered:
             self._queue[record] = False
         elif not self.is_replaying:
             self.returned = record.number
 
-    def release(self, records: Iterable[Record]) -> None:
+    def release(self, records: Iterable[CallRecord]) -> None:
         """Remove unclaimed entries from the order, so that the replay no longer waits for them."""
         for record in records:
             record.is_ordered = False
@@ -89,7 +89,7 @@ class Order:
             self._unclaimed.pop(record, None)
         self._advance()
 
-    async def turn(self, record: Record, prepare: Awaitable[object] | None = None) -> None:
+    async def turn(self, record: CallRecord, prepare: Awaitable[object] | None = None) -> None:
         """Claim a call, await what it needs before it can return, and then wait for its turn."""
         self._unclaimed.pop(record, None)
         try:
@@ -150,7 +150,7 @@ class Order:
                 if not future.done():
                     future.set_result(None)
 
-    def _pass(self, record: Record) -> None:
+    def _pass(self, record: CallRecord) -> None:
         del self._queue[record]
         self.returned = max(self.returned, record.number)
         self.close()
@@ -172,7 +172,7 @@ class Order:
         else:
             self._advance()
 
-    def _expire(self, missing: Record, has_lingered: bool = False) -> None:
+    def _expire(self, missing: CallRecord, has_lingered: bool = False) -> None:
         self._timer = None
         if missing not in self._unclaimed or not (self._waiting or self._new_calls):
             self._advance()
@@ -182,7 +182,7 @@ class Order:
             self._timer = asyncio.ensure_future(self.linger())
             self._timer.add_done_callback(partial(self._end_lingering, missing))
 
-    def _end_lingering(self, missing: Record, lingering: asyncio.Future[None]) -> None:
+    def _end_lingering(self, missing: CallRecord, lingering: asyncio.Future[None]) -> None:
         if not lingering.cancelled() and not lingering.exception() and lingering is self._timer:
             self._expire(missing, has_lingered=True)
 
@@ -190,7 +190,7 @@ class Order:
         """Say what the handler does instead of claiming the next entry."""
         return next(iter(self._new_calls.values()), "goes on to a later call")
 
-    def first_missing(self) -> Record | None:
+    def first_missing(self) -> CallRecord | None:
         """Return the entry that blocked calls are waiting for, if any."""
         return next(iter(self._unclaimed), None) if self._waiting or self._new_calls else None
 

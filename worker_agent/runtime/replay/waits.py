@@ -19,7 +19,7 @@ from worker_agent.errors import Released, Suspended
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.journal import Journal, Role
 from worker_agent.runtime.replay.order import settle
-from worker_agent.runtime.replay.writer import Writer
+from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.requests import (
     Activity,
     Changes,
@@ -105,7 +105,7 @@ class Attempt(Protocol):
     branches: Branches
     changes: Changes
     journal: Journal
-    writer: Writer
+    writer: JournalWriter
 
     async def request(self, request: Request[R]) -> R: ...
     async def prepare_commit(self) -> bool: ...

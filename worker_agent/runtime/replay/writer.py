@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from coordinator.features.blobs.transfer import store_value
-from worker_agent.runtime.replay.journal import Journal, Record
+from worker_agent.runtime.replay.journal import CallRecord, Journal
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.requests import Append, Changes, Commit, JournalEntry, Request, Runtime
 from worker_agent.runtime.values.blobs import TaskBlobs
@@ -23,7 +23,7 @@ INLINE_CHARS_MAX = 256 << 10
 """A longer read or value is stored as a blob."""
 
 
-class Writer:
+class JournalWriter:
     """Sends the unsent journal entries and output to the runtime. `on_error` is called if a write fails."""
 
     def __init__(
@@ -78,7 +78,7 @@ class Writer:
     def send(self, changes: Changes | None = None) -> None:
         """Send everything at once. With changes, the last entry is their commit point."""
         journal, is_lazy = self._journal, not self._is_awaited and changes is None
-        entries: list[tuple[JournalEntry, Record | None]] = [(each, None) for each in self._output.unsent]
+        entries: list[tuple[JournalEntry, CallRecord | None]] = [(each, None) for each in self._output.unsent]
         entries += [(journal.to_entry(each), each) for each in journal.unsent]
         self._output.unsent, journal.unsent, self._is_awaited = [], [], False
         requests: list[Any] = list(_split(entries, is_lazy))
@@ -102,7 +102,7 @@ class Writer:
             self._on_error(error)
 
 
-def _split(entries: list[tuple[JournalEntry, Record | None]], is_lazy: bool) -> Iterator[Append]:
+def _split(entries: list[tuple[JournalEntry, CallRecord | None]], is_lazy: bool) -> Iterator[Append]:
     batch: list[JournalEntry] = []
     logs: dict[str, list[str]] = {}
     batch_bytes, is_progress = 0, False

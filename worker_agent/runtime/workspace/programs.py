@@ -18,7 +18,7 @@ from worker_agent.runtime.workspace.tree import Limits
 from worker_agent.sandbox.client import Child, SandboxClient
 from worker_agent.sandbox.direct import DirectClient
 from worker_agent.sandbox.network import Network
-from worker_agent.sandbox.policy import Policy
+from worker_agent.sandbox.policy import EgressPolicy
 from worker_agent.sandbox.proxy import Gate
 
 DISK_FACTOR = 2
@@ -57,7 +57,7 @@ class Programs:
         """Start the sandbox, unless it has been started. Raises ConfigError if this machine cannot."""
         self.check_open()
         if self._client is None and self._settings.enabled:
-            policy = Policy(self._settings.allowed_hosts, only=self.hosts)
+            policy = EgressPolicy(self._settings.allowed_hosts, only=self.hosts)
             self._client = client = SandboxClient(Network("sandbox", policy))
             client.proxy.gate = self.gate
             client.proxy.charges.append(partial(charge_network, self._runtime))

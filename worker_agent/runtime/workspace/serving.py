@@ -9,14 +9,14 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import CoordinatorError, TaskCancelled
 from worker_agent.runtime.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
 from worker_agent.sandbox.bubblewrap import StartError
-from worker_agent.sandbox.host import Account, Sandbox
+from worker_agent.sandbox.host import Payer, Sandbox
 from worker_agent.sandbox.service import Sandboxes
 
 
 class AttemptSandbox:
     """An attempt has one sandbox at a time, because its blocks take turns."""
 
-    def __init__(self, sandboxes: Sandboxes, account: Account, parent: str, assignment: TaskAssignment) -> None:
+    def __init__(self, sandboxes: Sandboxes, account: Payer, parent: str, assignment: TaskAssignment) -> None:
         """Take the directory beneath which the handler keeps its workspaces."""
         self._memory_mb = assignment.resident_memory_mb
         self._resident = assignment.name if self._memory_mb else ""

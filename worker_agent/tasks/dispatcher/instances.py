@@ -23,7 +23,7 @@ from worker_agent.tasks.dispatcher.queues import Entry
 NO_REPORT = AttemptReport()
 
 
-class Instance:
+class AttachedInstance:
     """An instance that is connected or still holds attempts."""
 
     def __init__(self, instance_id: str) -> None:
@@ -99,7 +99,7 @@ class Instance:
 class Offer:
     """What a connected instance offers in one pool, and what this dispatcher has sent to it."""
 
-    instance: Instance
+    instance: AttachedInstance
     names: frozenset[str]
     status: InstanceStatus
     load: PoolLoad = field(default_factory=PoolLoad)
@@ -125,7 +125,7 @@ class Offer:
 class Claim:
     """The dispatcher's view of a task's current attempt, which occupies a slot on an instance."""
 
-    def __init__(self, attempt_id: int, entry: Entry, task: Task, instance: Instance, now_s: float) -> None:
+    def __init__(self, attempt_id: int, entry: Entry, task: Task, instance: AttachedInstance, now_s: float) -> None:
         self.id = attempt_id
         self.entry = entry
         self.task = task

@@ -16,7 +16,7 @@ from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
 from coordinator.features.tasks.model import CLASSES, Priority
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.pool import Pool, add_count
 from worker_agent.tasks.dispatcher.queues import HELD_PHASES, Entry, Phase
 
@@ -44,7 +44,7 @@ class Dispatcher:
         self.observer = observer
         self.pools: dict[str, Pool] = {}
         self.changed_pools: set[Pool] = set()
-        self.instances: dict[str, Instance] = {}
+        self.instances: dict[str, AttachedInstance] = {}
         self.others: Mapping[str, float] = Counter()
         """The sums of the other dispatchers' `usage`. Without masters, the last ones hold."""
         self.resting = Counter[str]()
@@ -62,10 +62,10 @@ class Dispatcher:
             pool = self.pools[name] = Pool(name, self)
         return pool
 
-    def instance(self, instance_id: str) -> Instance:
+    def instance(self, instance_id: str) -> AttachedInstance:
         """Return an instance, which is created on first use."""
         if (instance := self.instances.get(instance_id)) is None:
-            instance = self.instances[instance_id] = Instance(instance_id)
+            instance = self.instances[instance_id] = AttachedInstance(instance_id)
         return instance
 
     def advance(self) -> None:
@@ -95,7 +95,7 @@ class Dispatcher:
 
     # Instances
 
-    def on_frame(self, instance: Instance, frame: InstanceFrame) -> None:
+    def on_frame(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
         """Apply the part of a frame that concerns slots."""
         instance.heard_at_s, instance.heard_sent_s = self.clock.monotonic(), frame.sent_s
         if instance.is_silent:
@@ -107,12 +107,12 @@ class Dispatcher:
                 offer.load.CopyFrom(load)
                 self.changed_pools.add(pool)
 
-    def set_silent(self, instance: Instance, is_silent: bool) -> None:
+    def set_silent(self, instance: AttachedInstance, is_silent: bool) -> None:
         """Stop or resume offering tasks to an instance that is still connected."""
         instance.is_silent = is_silent
         self.changed_pools.update(self.pools.values())
 
-    def disconnect(self, instance: Instance) -> None:
+    def disconnect(self, instance: AttachedInstance) -> None:
         """Stop assigning to an instance. It keeps its attempts."""
         instance.set_stream(None)
         for pool in self.pools.values():

@@ -18,10 +18,10 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolDemand, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import QueueFull, WouldMissDeadline
-from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES
 from worker_agent.tasks.dispatcher import deadlines
-from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
+from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX, LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
 from worker_agent.tasks.dispatcher.queues import Entry, Lane, Phase, ReadyQueues, Run
@@ -221,7 +221,7 @@ class Pool:
 
     # Instances
 
-    def set_offer(self, instance: Instance, sent: PoolOffer) -> None:
+    def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> None:
         """Store an instance's offer. If it starts serving an app version, resume tasks paused under other versions."""
         # Copy the status, because a reference to it would keep the whole received frame in memory.
         status = dispatch_pb2.InstanceStatus.FromString(sent.status.SerializeToString())
@@ -335,7 +335,7 @@ class Pool:
         if not allowed:
             return None
         primary = self.dispatcher.worker_id if entry.user else ""
-        request = Request(entry.user or entry.id, entry.priority - P0, entry.avoid, primary)
+        request = RouteRequest(entry.user or entry.id, entry.priority - P0, entry.avoid, primary)
         running = {each.instance.id: each.load.busy + each.on_their_way for each in allowed}
         chosen = self.balancer.pick(self.settings.balancer or CLASSES[entry.priority].balancer, running, request, now_s)
         return self.offers[chosen] if chosen else None

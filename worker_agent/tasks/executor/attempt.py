@@ -91,7 +91,7 @@ from worker_agent.tasks.executor.lines import LineLimiter
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
 from worker_agent.tasks.executor.pause import FULL, Pause, TimeLimit, resident_s
 from worker_agent.tasks.executor.process import HandlerProcess
-from worker_agent.tasks.executor.residents import Reservation, Residents
+from worker_agent.tasks.executor.residents import MemoryReservation, Residents
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.tasks.executor.usage import AttemptUsage
@@ -156,10 +156,10 @@ class Attempt:
         self._report = AttemptReport()
         self._progress_due_s = services.clock.monotonic() + PROGRESS_REPORT_S
         self._awaited_children, self._stored_tokens = 0, 0.0
-        self.reservation: Reservation | None = None
+        self.reservation: MemoryReservation | None = None
         """Set if the task runs a resident. It then has memory instead of a slot and an allocation."""
         if assignment.resident_memory_mb:
-            self.reservation = Reservation(assignment.resident_memory_mb, partial(self.pause.signal, EVICT))
+            self.reservation = MemoryReservation(assignment.resident_memory_mb, partial(self.pause.signal, EVICT))
             self.reservation.idle_s = lambda: self._sandbox.idle_s if self._sandbox else 0
         self.key = (assignment.task_id, assignment.attempt)
         self.user = assignment.user
@@ -380,7 +380,7 @@ class Attempt:
         result.is_child_late = self.link.has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
         return result, changes if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED else None
 
-    async def _admit(self, reservation: Reservation) -> None:
+    async def _admit(self, reservation: MemoryReservation) -> None:
         self._services.residents.reserve(self._held.id, reservation)
         self._update_slot()
         self._send_report()

@@ -20,7 +20,7 @@ from pathlib import Path
 from psutil import virtual_memory
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
@@ -71,10 +71,10 @@ class Executor:
         cluster: AsyncClusterClient,
         clock: Clock,
         metrics: Callable[[], session_pb2.NodeMetrics],
-        terms: WorkerTerms | None,
+        constraints: WorkerConstraints | None,
         confinement: Confinement = NO_CONFINEMENT,
     ) -> None:
-        self._terms = terms
+        self._constraints = constraints
         self._settings = settings
         self._lease_s = config.tasks.lease_s
         self._pool_settings = config.tasks.pool
@@ -202,7 +202,7 @@ class Executor:
         process, app = await self._supervisor.prepare()
         try:
             if (registration := self._registration_of(app)) != self._registration:
-                offered = own_part(registration, self._terms, self._catalog.current.tasks)
+                offered = own_part(registration, self._constraints, self._catalog.current.tasks)
                 async with self._registering:
                     await self._cluster.internal.register_app(offered)
                     self._registered = offered
@@ -375,7 +375,7 @@ class Executor:
     def _has_new_pipeline(self) -> bool:
         sent = len(self._registered.pipelines)
         return sent < len(self._registration.pipelines) and sent < len(
-            own_part(self._registration, self._terms, self._catalog.current.tasks).pipelines
+            own_part(self._registration, self._constraints, self._catalog.current.tasks).pipelines
         )
 
     def _adopt(self, instance: catalog_pb2.AppInstance) -> None:
@@ -396,10 +396,10 @@ class Executor:
             try:
                 catalog = await self._catalog.get()
                 async with self._registering:
-                    self._registered = own_part(self._registration, self._terms, catalog.tasks)
+                    self._registered = own_part(self._registration, self._constraints, catalog.tasks)
                     # Broken code must not change what callers may send. In development, a reload repairs it.
                     is_new = not self._has_attached.is_set() and not self._terminal
-                    if is_new and (pools := changed_pools(self._registration, self._terms, catalog)):
+                    if is_new and (pools := changed_pools(self._registration, self._constraints, catalog)):
                         await self._was_checked.wait()
                         self._registered.unless_healthy_pools[:] = [] if self._passes_checks else pools
                     await self._cluster.internal.register_app(self._registered)
@@ -423,7 +423,8 @@ class Executor:
         self._send_status()
 
     def _may_run(self, task: catalog_pb2.TaskDefinition, pool: str) -> bool:
-        is_trusted = self._terms is None or self._terms.holds_shards or self._pool_settings(pool).cross_user_instances
+        is_instance = self._constraints is not None and not self._constraints.holds_shards
+        is_trusted = not is_instance or self._pool_settings(pool).cross_user_instances
         return task.pool == pool or not task.cross_user or is_trusted
 
     def _start_attempt(self, held: Held) -> Listener:

@@ -33,6 +33,7 @@ from worker_agent.handler.commands import (
     SPARE_ARGUMENT,
     Cancel,
     Close,
+    CodeSnapshot,
     CollectLatencies,
     CollectMetrics,
     ListWebhooks,
@@ -41,7 +42,6 @@ from worker_agent.handler.commands import (
     Ping,
     Run,
     RunResult,
-    Snapshot,
     Start,
     TakeSnapshot,
 )
@@ -52,7 +52,7 @@ from worker_agent.process.environment import without_secrets
 from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
-from worker_agent.runtime.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
+from worker_agent.runtime.channel import ENDPOINT_VARIABLE, ChannelClosed, RuntimeChannel
 from worker_agent.runtime.requests import (
     CheckSubmission,
     Commit,
@@ -89,7 +89,7 @@ OUTPUT_PAUSE_S = 0.02
 OUTPUT_CHARS_MAX = 8_192
 """How much of the output that belongs to no attempt is logged per read, and kept to explain a crash."""
 LOG_END_S_MAX = 5.0
-"""How long to wait for the end of an attempt's log, which is missing only if the app has damaged the pipe."""
+"""How long to wait for the end of an attempt's log, which is missing only if the app has corrupted the pipe."""
 
 _WITH_FLOATS = (Submit, CheckSubmission, Commit, ReserveTokens, ReportUsage, SettleTokens)
 _log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ def _prefer_to_kill(process_id: int) -> None:
 class LoadedApp(NamedTuple):
     """One version of an app, and what it defines."""
 
-    code: Snapshot
+    code: CodeSnapshot
     definitions: catalog_pb2.RegisterAppRequest
     pools: dict[str, tuple[int, int]]
     """Each pool's slots and processes."""
@@ -159,7 +159,7 @@ class HandlerProcess:
         self._numbers = itertools.count()
         self._token = secrets.token_hex(16)
         self._child: RunProcess | None = None
-        self._channel: Channel | None = None
+        self._channel: RuntimeChannel | None = None
         self._connected = asyncio.Event()
         """Also set if the process ends without connecting."""
         self._ending = asyncio.Event()
@@ -183,7 +183,7 @@ class HandlerProcess:
         """Empty until it has imported the app."""
         self.ended = asyncio.create_task(self._live())
 
-    async def load(self, code: Snapshot | None) -> LoadedApp:
+    async def load(self, code: CodeSnapshot | None) -> LoadedApp:
         """Import the app from a snapshot, or for None from the disk. Call it once. Raises ConfigError."""
         reason = f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup"
         timer = self._loop.call_later(IMPORT_TIMEOUT_S, self.kill, reason)
@@ -195,7 +195,7 @@ class HandlerProcess:
             encoded, pools = await self._set_up(Load(self._sdk))
             paths = await self._set_up(ListWebhooks())
             if code is None:
-                taken: Snapshot = await self._set_up(TakeSnapshot())
+                taken: CodeSnapshot = await self._set_up(TakeSnapshot())
                 code = taken
         finally:
             timer.cancel()
@@ -398,7 +398,7 @@ class HandlerProcess:
             writer.close()
             return
         self._listener.close()
-        self._channel = Channel(RuntimeRequest, self._serve, self._serve_at_once, is_strict=True)
+        self._channel = RuntimeChannel(RuntimeRequest, self._serve, self._serve_at_once, is_strict=True)
         writer.transport.set_protocol(self._channel)  # The process sends nothing more until it is called.
         self._channel.connection_made(writer.transport)
         self._writer = writer  # It would close the connection when it is collected.

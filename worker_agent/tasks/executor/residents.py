@@ -23,7 +23,7 @@ RECHECK_S = 1.0
 
 
 @dataclass(eq=False)
-class Reservation:
+class MemoryReservation:
     """One resident's memory."""
 
     memory_mb: int
@@ -45,7 +45,7 @@ class Residents:
     """The reservations of one instance. `on_change` is called when one has been added or removed."""
 
     def __init__(self, memory_mb: int, starts_max: int, clock: Clock, on_change: Callable[[], None]) -> None:
-        self.reservations: dict[int, Reservation] = {}
+        self.reservations: dict[int, MemoryReservation] = {}
         """By attempt id, in the order of arrival."""
         self.total_mb = memory_mb
         self._starts_max = starts_max
@@ -63,12 +63,12 @@ class Residents:
         """The same, with the memory of the residents that can be evicted."""
         return self.free_mb + sum(each.memory_mb for each in self._evictable())
 
-    def reserve(self, attempt_id: int, reservation: Reservation) -> None:
+    def reserve(self, attempt_id: int, reservation: MemoryReservation) -> None:
         """Queue a resident. Call `wait_for_start` next, and `release` in any case."""
         self.reservations[attempt_id] = reservation
         self._on_change()
 
-    async def wait_for_start(self, reservation: Reservation) -> None:
+    async def wait_for_start(self, reservation: MemoryReservation) -> None:
         """Return when a resident may start. Raises InstanceFull if no other can make room for it."""
         while not self._may_start(reservation):
             while self.free_mb < 0 and (evictable := self._evictable()):
@@ -81,7 +81,7 @@ class Residents:
                     await self._changed.wait()
         self.set_state(reservation, "starting")
 
-    def set_state(self, reservation: Reservation, state: str) -> None:
+    def set_state(self, reservation: MemoryReservation, state: str) -> None:
         """Take a resident's state. If it was asked to sleep, any state but "stopping" is a refusal."""
         if state == "busy":
             reservation.expected.clear()
@@ -96,17 +96,17 @@ class Residents:
             self._notify()
             self._on_change()
 
-    def _may_start(self, reservation: Reservation) -> bool:
+    def _may_start(self, reservation: MemoryReservation) -> bool:
         used_mb = sum(each.memory_mb for each in self.reservations.values() if each.state != "queued")
         recent = (each for each in self._in_state("starting") if each.since_s + START_S_MAX > self._clock.monotonic())
         starts = sum(each.idle_s() < START_IDLE_S_MAX for each in recent)
         is_next = reservation is self._in_state("queued")[0]
         return is_next and used_mb + reservation.memory_mb <= self.total_mb and starts < self._starts_max
 
-    def _in_state(self, state: str) -> list[Reservation]:
+    def _in_state(self, state: str) -> list[MemoryReservation]:
         return [each for each in self.reservations.values() if each.state == state]
 
-    def _evictable(self) -> list[Reservation]:
+    def _evictable(self) -> list[MemoryReservation]:
         until_s = self._clock.monotonic() - WARM_S_MIN
         unused = (each for each in self._in_state("idle") if each.since_s <= until_s and not each.expected)
         return [each for each in unused if not each.is_evicted]

@@ -14,7 +14,7 @@ from coordinator.common.model.errors import CoordinatorError, TimedOut, Unreacha
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.runtime.ticks import PacedEvent, next_tick
+from coordinator.common.runtime.ticks import DelayedEvent, next_tick
 from worker_agent.tasks.executor.holder import CHECK_S, Holder, Stream
 
 MAP_CHECK_S = 1.0
@@ -94,7 +94,7 @@ class Streams:
     async def _attach(self, address: str, backoff: Backoff) -> None:
         """Run one connection, and raise the CoordinatorError that ends it."""
         link = await self._calls.connect(address, self._calls.clock(MAP_TIMEOUT_S))
-        call, has_frame = link.dispatch.Attach(), PacedEvent()
+        call, has_frame = link.dispatch.Attach(), DelayedEvent()
         stream = self._holder.connect(has_frame.set)
         stream.wake_lazily = has_frame.set_soon
         reader = asyncio.create_task(self._read(call, stream, address, backoff))

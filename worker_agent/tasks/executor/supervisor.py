@@ -19,7 +19,7 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.ticks import next_tick
-from worker_agent.handler.commands import SPARE_OUTDATED, ForgetUser, Snapshot
+from worker_agent.handler.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.runtime.resources import SdkSettings
@@ -67,7 +67,7 @@ class Supervisor:
         """A process that has imported the current code, and belongs to no group yet."""
         self._spares: list[HandlerProcess] = []
         self._candidate: HandlerProcess | None = None
-        self._code: Snapshot | None = None
+        self._code: CodeSnapshot | None = None
         self._loops: list[asyncio.Task[None]] = []
         self._groups: dict[str, list[HandlerProcess]] = {}
         self._problems: dict[str, str] = {}
@@ -122,7 +122,7 @@ class Supervisor:
         if self._candidate:
             self._candidate.kill("the files changed again")
 
-    def switch(self, process: HandlerProcess, code: Snapshot) -> None:
+    def switch(self, process: HandlerProcess, code: CodeSnapshot) -> None:
         """Switch new attempts to this code; running steps finish on the old. Call `start` before any `await`."""
         for keeper in self._keepers:
             keeper.cancel()

@@ -15,7 +15,7 @@ PAUSE_S_MAX = 0.25
 
 
 class AttemptUsage:
-    """Implements the sandbox's `Account`."""
+    """Implements the sandbox's `Payer`."""
 
     def __init__(
         self,
@@ -41,11 +41,11 @@ class AttemptUsage:
         self._delayed_until_s = 0.0
 
     def log(self, text: str) -> None:
-        """See `Account`."""
+        """See `Payer`."""
         self._log(text)
 
     def throttle(self, amounts: dict[str, float], pause_s: float) -> bool:
-        """See `Account`."""
+        """See `Payer`."""
         if self._clock.monotonic() < self.exempt_until_s:
             return False
         self._add(amounts)

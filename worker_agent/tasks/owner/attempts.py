@@ -58,7 +58,7 @@ from coordinator.features.tasks.waits import USER, check_signal_form, set_sender
 from worker_agent.data.state import writes
 from worker_agent.data.state.limits import HOW_TO_FREE
 from worker_agent.data.state.writes import Accept, Refuse
-from worker_agent.tasks.dispatcher.instances import Claim, Instance, Offer
+from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
 from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import admission, letters, lifecycle, lines, queries, residents, secrets, threads
@@ -95,7 +95,7 @@ class Attempt(Claim):
 
     entry: LiveTask
 
-    def __init__(self, entry: LiveTask, row: TaskRow, instance: Instance) -> None:
+    def __init__(self, entry: LiveTask, row: TaskRow, instance: AttachedInstance) -> None:
         self.home, self.owner, self.row = entry.home, entry.home.owner, row
         super().__init__(row.attempt_id, entry, row.task, instance, self.owner.clock.monotonic())
         self.pool = self.owner.dispatcher.pool(entry.pool)

@@ -1,4 +1,4 @@
-"""Run a `Node` on an event loop: submit its batches, and delay replies to callers until they are durable.
+"""Run a `TaskNode` on an event loop: submit its batches, and delay replies to callers until they are durable.
 
 In this module and in node.py, a *turn* is a group of calls into the node whose writes are submitted together, usually
 those of one event-loop iteration. It is unrelated to a turn of a conversation.
@@ -19,17 +19,17 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from worker_agent.data.state.writes import PendingWrite
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.node import Node
+from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Job
-from worker_agent.tasks.owner.rows import Batch, Home, Unreadable
+from worker_agent.tasks.owner.rows import Home, RowBatch, Unreadable
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 BUSY_COMMITS = 4
-BUSY_S, GATHER_S = 0.1, 0.015
+BUSY_S, BATCH_S = 0.1, 0.015
 """Group commit under load: for `BUSY_S` after `BUSY_COMMITS` commits were in flight at once, each turn collects changes
-for `GATHER_S`. The changes then share disk syncs and messages, which are most of a commit's cost."""
+for `BATCH_S`. The changes then share disk syncs and messages, which are most of a commit's cost."""
 
 
 class Storage(Protocol):
@@ -71,15 +71,15 @@ class Tenure:
 
 
 class Driver:
-    """Drives a `Node`. Every call into the node must go through `apply` or `ask`. Set `start_job` first."""
+    """Drives a `TaskNode`. Every call into the node must go through `apply` or `ask`. Set `start_job` first."""
 
-    def __init__(self, node: Node, call_later: Callable[[float, Callable[[], None]], Timer] | None = None) -> None:
+    def __init__(self, node: TaskNode, call_later: Callable[[float, Callable[[], None]], Timer] | None = None) -> None:
         self.node = node
         self.tenures: dict[Owner, Tenure] = {}
         self.start_job: Callable[[Job], None] = lambda _: None
         self._loop = asyncio.get_running_loop()
         self._call_later = call_later or self._loop.call_later
-        self._gathers = call_later is None  # A virtual clock would not end the wait.
+        self._is_batching = call_later is None  # A virtual clock would not end the wait.
         self._is_turn_due = False
         self._in_flight = 0
         self._busy_until_s = -math.inf
@@ -211,8 +211,8 @@ class Driver:
     def _request_turn(self) -> None:
         if not self._is_turn_due:
             self._is_turn_due = True
-            if self._gathers and self._loop.time() < self._busy_until_s:
-                self._loop.call_later(GATHER_S, self._on_turn_due)
+            if self._is_batching and self._loop.time() < self._busy_until_s:
+                self._loop.call_later(BATCH_S, self._on_turn_due)
             else:
                 self._loop.call_soon(self._on_turn_due)
 
@@ -247,7 +247,7 @@ class Driver:
             delay_s = node.wake_at_s - node.dispatcher.clock.monotonic()
             self._timer = self._call_later(delay_s + 0.001 if delay_s > 0 else 0, self._on_timer)
 
-    def _submit(self, batch: Batch) -> bool:
+    def _submit(self, batch: RowBatch) -> bool:
         """Start to make a batch durable. Return True if it already is."""
         home = batch.home
         try:
@@ -271,7 +271,7 @@ class Driver:
         durable.add_done_callback(partial(self._on_durable, tenure, batch))
         return False
 
-    def _on_durable(self, tenure: Tenure, batch: Batch, durable: asyncio.Future[Any]) -> None:
+    def _on_durable(self, tenure: Tenure, batch: RowBatch, durable: asyncio.Future[Any]) -> None:
         tenure.submitted.discard(durable)
         self._in_flight -= 1
         if durable.cancelled() or durable.exception():
@@ -279,7 +279,7 @@ class Driver:
         else:
             self._complete(batch)
 
-    def _complete(self, batch: Batch) -> None:
+    def _complete(self, batch: RowBatch) -> None:
         if not batch.home.owner.is_closed:
             try:
                 self.apply(batch.home.complete, batch)

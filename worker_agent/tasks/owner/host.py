@@ -33,8 +33,8 @@ from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs
-from worker_agent.tasks.owner.machine import Context, Owner
-from worker_agent.tasks.owner.node import Node
+from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.node import TaskNode
 
 TAKEOVER_WAIT_S = 2.0
 """How long a request waits for this worker to start serving a shard that it is the primary of."""
@@ -91,8 +91,8 @@ class Owners:
             lambda user: quotas.latest().weight(user),
             self.metrics.observe,
         )
-        self.node = Node(
-            Context(dispatcher, grants, config.state, core.overlay, core.refusals), config.session.suspect_s
+        self.node = TaskNode(
+            OwnerContext(dispatcher, grants, config.state, core.overlay, core.refusals), config.session.suspect_s
         )
         self.driver = Driver(self.node)
         self.closed = asyncio.Event()

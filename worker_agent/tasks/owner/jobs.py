@@ -16,7 +16,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
-from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner import cycles, letters, queries, retention
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner
@@ -148,7 +148,7 @@ class Jobs:
         if cycles.blocked_task(cycle) and awaited.parent_id == victim.id:
             self._driver.apply(letters.post, attempt.home, Letter(cancel=awaited.id, sender_id=victim.id))
 
-    async def _probe(self, instance: Instance) -> None:
+    async def _probe(self, instance: AttachedInstance) -> None:
         backoff = Backoff(0.02, 0.5)  # A dying process can close its stream before its listening socket.
         try:
             while instance.claims and instance.address and not instance.wake:

@@ -70,8 +70,8 @@ from worker_agent.tasks.owner.rows import (
     RELATIVES,
     TASK,
     TOTALS,
-    Batch,
     Home,
+    RowBatch,
     index_key,
     log_prefix,
     token_of,
@@ -92,7 +92,7 @@ _INDEXES |= {lifecycle.TAKEN: "waiting"}
 
 
 @dataclass
-class Context:
+class OwnerContext:
     """What all owners of a worker share."""
 
     dispatcher: Dispatcher
@@ -113,7 +113,7 @@ class Context:
 class Owner:
     """The tasks of one shard, while this worker is its primary. Run `load` to its end before any other call."""
 
-    def __init__(self, context: Context, first_hash: int, last_hash: int, reader: Callable[[], Reader]) -> None:
+    def __init__(self, context: OwnerContext, first_hash: int, last_hash: int, reader: Callable[[], Reader]) -> None:
         self.context = context
         self.first_hash, self.last_hash = first_hash, last_hash
         self.reader = reader
@@ -125,7 +125,7 @@ class Owner:
         self.attempts: dict[Attempt, None] = {}
         self.loop_users: dict[str, set[str]] = {}
         """By task, the users who may have enabled its loop. Visits add to them, and `sync_loop` removes the others."""
-        self.batches: list[Batch] = []
+        self.batches: list[RowBatch] = []
         """The batches that `end_turn` has not returned yet."""
         self.gate = Home(JOURNAL_PREFIX, self)
         """An empty home. Replies that concern no real home use its `later` to confirm that this owner is current."""
@@ -929,7 +929,7 @@ class Owner:
             self.context.jobs.append(Recheck(self, awaiting))
         return count
 
-    def end_turn(self) -> list[Batch]:
+    def end_turn(self) -> list[RowBatch]:
         """Set the timers of newly queued tasks, and return the batches to submit, in order."""
         now_ms = self.clock.wall_ms()
         for entry in self._unarmed:

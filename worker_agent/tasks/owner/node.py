@@ -27,11 +27,11 @@ from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, Instanc
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks.model import task_hash
-from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.attempts import Attempt
-from worker_agent.tasks.owner.machine import Context, Owner
+from worker_agent.tasks.owner.machine import Owner, OwnerContext
 from worker_agent.tasks.owner.requests import Probe, Recheck
-from worker_agent.tasks.owner.rows import Batch
+from worker_agent.tasks.owner.rows import RowBatch
 
 CHECK_S = 0.25
 """The period of the checks of running attempts."""
@@ -43,10 +43,10 @@ CLOCK_CHECK_S = 10.0
 """Bounds a timer's delay after the cluster's time has jumped."""
 
 
-class Node:
+class TaskNode:
     """The pure part of a worker's task handling. `suspect_s` is the session setting of that name."""
 
-    def __init__(self, context: Context, suspect_s: float) -> None:
+    def __init__(self, context: OwnerContext, suspect_s: float) -> None:
         self.context = context
         self.dispatcher = context.dispatcher
         self.owners: list[Owner] = []
@@ -56,7 +56,7 @@ class Node:
         self._suspects: Collection[str] = ()
         self._suspected_at_s = -math.inf
         self._check_at_s = math.inf
-        self._probed: set[Instance] = set()
+        self._probed: set[AttachedInstance] = set()
 
     def owner_at(self, key_hash: int) -> Owner | None:
         """Return the owner of a key hash, if it is here and has loaded its tasks."""
@@ -94,8 +94,8 @@ class Node:
 
     # Instances
 
-    def connect(self, hello: InstanceHello, is_stateless: bool, wake: Callable[[], None]) -> Instance:
-        """Start an instance's stream. `wake` is called whenever `Instance.take_frame` has something."""
+    def connect(self, hello: InstanceHello, is_stateless: bool, wake: Callable[[], None]) -> AttachedInstance:
+        """Start an instance's stream. `wake` is called whenever `AttachedInstance.take_frame` has something."""
         instance = self.dispatcher.instance(hello.instance_id)
         self.dispatcher.disconnect(instance)
         if instance.incarnation != hello.incarnation:
@@ -116,23 +116,23 @@ class Node:
             attempt.lose("restarted")
         return is_old
 
-    def disconnect(self, instance: Instance) -> None:
+    def disconnect(self, instance: AttachedInstance) -> None:
         """End an instance's stream. It keeps its attempts until its lease ends or it is found dead."""
         self.dispatcher.disconnect(instance)
         self._check_at_s = min(self._check_at_s, self._clock.monotonic())
 
-    def on_refused(self, instance: Instance, incarnation: str) -> None:
+    def on_refused(self, instance: AttachedInstance, incarnation: str) -> None:
         """End the attempts of an instance whose address has refused a connection, unless it has reconnected."""
         if not instance.wake and instance.incarnation == incarnation:
             for attempt in _attempts(instance):
                 if attempt.is_current and not attempt.offer:
                     attempt.lose("is dead: it refused a connection")
 
-    def end_probe(self, instance: Instance) -> None:
+    def end_probe(self, instance: AttachedInstance) -> None:
         """Note that a `Probe` has ended."""
         self._probed.discard(instance)
 
-    def on_frame(self, instance: Instance, frame: InstanceFrame) -> None:
+    def on_frame(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
         """Apply a frame from an instance's current stream."""
         self.dispatcher.on_frame(instance, frame)
         claims = cast(dict[int, Attempt], instance.claims)
@@ -161,7 +161,7 @@ class Node:
 
     # Turns
 
-    def end_turn(self) -> list[Batch]:
+    def end_turn(self) -> list[RowBatch]:
         """Fire the timers, fill the free slots, and return the batches to submit, in order."""
         now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
         if now_s >= self._check_at_s:
@@ -169,7 +169,7 @@ class Node:
         for owner in Owner.due(self.owners, now_ms):
             owner.fire_timers()
         self.dispatcher.advance()
-        batches: list[Batch] = []
+        batches: list[RowBatch] = []
         for owner in Owner.due(self.owners, -math.inf):
             batches += owner.end_turn()
         if self._check_at_s == math.inf and any(each.attempts for each in self.owners):
@@ -227,7 +227,7 @@ class Node:
             if now_s >= attempt.granted_at_s + self.dispatcher.settings.lease_s:
                 attempt.renew_grant()
 
-    def _check_instance(self, instance: Instance, now_s: float, is_on_time: bool) -> None:
+    def _check_instance(self, instance: AttachedInstance, now_s: float, is_on_time: bool) -> None:
         if instance.wake:
             since_s = now_s - LEASE_MARGIN * self._suspect_s
             is_overdue = any(not each.offer and each.heard_at_s < since_s for each in _attempts(instance))
@@ -241,5 +241,5 @@ class Node:
             self.context.jobs.append(Probe(instance))
 
 
-def _attempts(instance: Instance) -> list[Attempt]:
+def _attempts(instance: AttachedInstance) -> list[Attempt]:
     return cast(list[Attempt], list(instance.claims.values()))

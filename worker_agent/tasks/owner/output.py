@@ -85,7 +85,7 @@ class Subscriber(ABC):
         self._watched = task_ids
 
 
-class Follower(Subscriber):
+class TaskFollower(Subscriber):
     """Follows a task."""
 
     def __init__(self, home: Home, row: TaskRow, after: TaskOutput | None, wake: Callable[[Subscriber], None]) -> None:

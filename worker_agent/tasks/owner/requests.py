@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.dispatcher.instances import Instance
+    from worker_agent.tasks.dispatcher.instances import AttachedInstance
     from worker_agent.tasks.owner.attempts import Attempt
     from worker_agent.tasks.owner.machine import Owner
     from worker_agent.tasks.owner.rows import Home
@@ -50,9 +50,9 @@ class VisitSchedule(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Find out whether a disconnected instance refuses connections, and then call `Node.on_refused`."""
+    """Find out whether a disconnected instance refuses connections, and then call `TaskNode.on_refused`."""
 
-    instance: Instance
+    instance: AttachedInstance
 
 
 Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | Probe

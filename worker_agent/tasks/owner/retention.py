@@ -32,7 +32,7 @@ SETTLED_STATES = {0} | (FINAL_STATES - REPLAYABLE_STATES)
 """A task in one of these states does not run again. 0 stands for one that does not exist."""
 
 
-class Page(NamedTuple):
+class ExpiredTasks(NamedTuple):
     """Tasks of one home that are due for deletion."""
 
     task_ids: list[str]
@@ -87,7 +87,7 @@ def excess_bytes(owner: Owner) -> dict[Home, int]:
     return {}
 
 
-def select(home: Home, kind: str, after: str, excess: int) -> Page:
+def select(home: Home, kind: str, after: str, excess: int) -> ExpiredTasks:
     """Return the next tasks of an index that are too old, and further ones until they add up to `excess` bytes.
 
     Lowers `home.sweep_ms` to the time at which any other task that it sees is due.
@@ -102,7 +102,7 @@ def select(home: Home, kind: str, after: str, excess: int) -> Page:
         age_ms = young_ms if freed_bytes < excess and kind != "failed" else keep_ms
         if (submitted_ms := int(sequence, 16) // 1000) + age_ms > now_ms:  # All later ones are younger still.
             home.sweep_ms = min(home.sweep_ms, submitted_ms + keep_ms)
-            return Page(task_ids, relatives, freed_bytes, "")
+            return ExpiredTasks(task_ids, relatives, freed_bytes, "")
         if since_ms + age_ms > now_ms:
             home.sweep_ms = min(home.sweep_ms, since_ms + keep_ms)
         elif row := owner.row(home, f"{home.hash:016x}-{token}"):
@@ -110,7 +110,7 @@ def select(home: Home, kind: str, after: str, excess: int) -> Page:
             relatives.update(each for stage in _stages(home, row) for each, _ in _relatives(home, stage))
             relatives.update(filter(None, [row.task.caller_id]))
             freed_bytes += size_bytes
-    return Page(task_ids, relatives, freed_bytes, rows[-1][0] if len(rows) == PAGE_ROWS else "")
+    return ExpiredTasks(task_ids, relatives, freed_bytes, rows[-1][0] if len(rows) == PAGE_ROWS else "")
 
 
 def delete_unneeded(home: Home, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:

@@ -84,7 +84,7 @@ class Unreadable(Exception):
 
 
 @dataclass(slots=True, eq=False)
-class Batch:
+class RowBatch:
     """One atomic write of a home's rows, and the callbacks to run once it is durable.
 
     A batch without rows is a read barrier: it completes once this worker is confirmed to still be the shard's primary.
@@ -109,10 +109,10 @@ class Home:
         self.owner = owner
         self.hash = key_hash(name)
         self.user = "" if name.startswith(SYSTEM_PREFIX) else name
-        self._unsaved: dict[str, tuple[bytes | None, Batch]] = {}
-        self._batches: deque[Batch] | None = None
+        self._unsaved: dict[str, tuple[bytes | None, RowBatch]] = {}
+        self._batches: deque[RowBatch] | None = None
         """The incomplete batches, in order."""
-        self._open: Batch | None = None
+        self._open: RowBatch | None = None
         self.generation = UserGeneration()
         self.is_suspended = False
         self.resumed_ms = 0
@@ -209,10 +209,10 @@ class Home:
     # Writing
 
     @property
-    def batch(self) -> Batch:
+    def batch(self) -> RowBatch:
         """The batch that changes are added to."""
         if self._open is None:
-            self._open = Batch(self)
+            self._open = RowBatch(self)
             self._batches = self._batches or deque()
             self._batches.append(self._open)
             self.owner.batches.append(self._open)
@@ -270,7 +270,7 @@ class Home:
         """End the current batch, which is about to be submitted."""
         self._open = None
 
-    def complete(self, batch: Batch) -> None:
+    def complete(self, batch: RowBatch) -> None:
         """Mark a batch as durable, and run the callbacks of the completed batches in order."""
         batch.is_complete = True
         while self._batches and self._batches[0].is_complete:

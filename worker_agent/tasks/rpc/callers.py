@@ -1,6 +1,6 @@
 """Decide what the caller of a TaskService method may do.
 
-A call is made with the authority of a certificate, a token that a gateway forwards, or the grant of a running attempt.
+A call has the permissions of a certificate, a token that a gateway forwards, or the grant of a running attempt.
 A gateway also vouches for its app's webhooks. A grant reaches only blobs.
 One batch of submissions or waits can hold the items of many callers,
 so a refusal fails only its own item.
@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import Task, TaskCredential, TaskSubmission
@@ -106,7 +106,7 @@ class Caller(NamedTuple):
                 submission.idempotency_key = f"{SYSTEM_PREFIX}user/{submission.idempotency_key}"
 
     def _check_user_token(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
-        """Keep a user from taking more of the pool, or more authority, than the application intends."""
+        """Keep a user from taking more of the pool, or more permissions, than the application intends."""
         definition, pipeline = model.find_definition(catalog, submission.name), catalog.pipelines.get(submission.name)
         default = (pipeline and pipeline.priority) or definition.priority or model.DEFAULT_PRIORITY
         if not self.scope.priority_max and 0 < submission.priority < default:
@@ -160,15 +160,19 @@ class Callers:
         self._settings = settings
 
     async def identify(
-        self, peer: Identity | None, credential: TaskCredential, method: str, terms: WorkerTerms | None = None
+        self,
+        peer: Identity | None,
+        credential: TaskCredential,
+        method: str,
+        constraints: WorkerConstraints | None = None,
     ) -> Caller:
         """Return the caller of a method. Raises Unauthenticated or Forbidden.
 
-        `peer` is None without TLS. An instance can submit and await the tasks of webhooks only where `terms` is passed.
+        `peer` is None without TLS. An instance can submit and await webhook tasks only where `constraints` is passed.
         """
         if credential.is_webhook:
             if peer and peer.role is Role.INSTANCE:
-                require_webhooks(peer.id, terms, self._settings)
+                require_webhooks(peer.id, constraints, self._settings)
             return Caller("token", _name(peer))  # Like a service's token, it has no say in ids and parents.
         if credential.HasField("token"):
             token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
@@ -185,13 +189,13 @@ class Callers:
         peer: Identity | None,
         credentials: Sequence[TaskCredential],
         method: str,
-        terms: WorkerTerms | None = None,
+        constraints: WorkerConstraints | None = None,
         *,
         audits: bool = True,
     ) -> list[Caller | CoordinatorError]:
         """Return the caller of each item of a TaskService call, or why it is refused. Refusals are audited."""
 
-        identify = partial(self._identify_item, peer, method, terms, audits)
+        identify = partial(self._identify_item, peer, method, constraints, audits)
         if len(credentials) == 1:
             return [await identify(credentials[0])]
         keys = [(each.token, each.grant, each.is_webhook) for each in credentials]
@@ -204,12 +208,17 @@ class Callers:
         return [found[key] for key in keys]
 
     async def _identify_item(
-        self, peer: Identity | None, method: str, terms: WorkerTerms | None, audits: bool, credential: TaskCredential
+        self,
+        peer: Identity | None,
+        method: str,
+        constraints: WorkerConstraints | None,
+        audits: bool,
+        credential: TaskCredential,
     ) -> Caller | CoordinatorError:
         try:
             if credential.HasField("grant"):
                 raise Forbidden(f"a running task may not call {method}; it reaches tasks through its owner")
-            return await self.identify(peer, credential, method, terms)
+            return await self.identify(peer, credential, method, constraints)
         except CoordinatorError as error:
             if audits:
                 audit_refusal(_name(peer), method, error)

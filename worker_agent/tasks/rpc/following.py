@@ -11,12 +11,12 @@ from coordinator.api.v1.task_pb2 import FollowTasksRequest, FollowTasksResponse,
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.common.runtime.ticks import PacedEvent
+from coordinator.common.runtime.ticks import DelayedEvent
 from coordinator.features.tasks import model
 from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.output import Follower, Subscriber
+from worker_agent.tasks.owner.output import Subscriber, TaskFollower
 from worker_agent.tasks.owner.thread_follower import ThreadFollower
 from worker_agent.tasks.rpc.callers import Caller
 
@@ -47,7 +47,7 @@ class FollowStream:
         self._followers: dict[int, Subscriber] = {}
         self._due: dict[Subscriber, None] = {}
         self._refusals = FollowTasksResponse()
-        self._has_news = PacedEvent()
+        self._has_news = DelayedEvent()
 
     async def serve(
         self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
@@ -120,7 +120,7 @@ class FollowStream:
         if sent.HasField("thread"):
             follower = ThreadFollower(owner.home(sent.thread.user), sent.thread, caller.scope, self._wake)
         else:
-            follower = Follower(
+            follower = TaskFollower(
                 *caller.find(owner, sent.id), sent.after if sent.HasField("after") else None, self._wake
             )
         self._followers[sent.number] = follower

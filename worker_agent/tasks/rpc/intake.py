@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -64,7 +64,11 @@ class Intake:
         self.arguments = ArgumentChecker(router.blobs)
 
     async def submit(
-        self, request: SubmitTasksRequest, peer: Identity | None, terms: WorkerTerms | None, left_s: float | None
+        self,
+        request: SubmitTasksRequest,
+        peer: Identity | None,
+        constraints: WorkerConstraints | None,
+        left_s: float | None,
     ) -> list[SubmitOutcome]:
         """Return the outcome of each submission. `left_s` is how long the caller waits.
 
@@ -84,7 +88,8 @@ class Intake:
         if not tasks:
             return []
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
-        callers = await self._callers.identify_each(peer, [each.credential for each in tasks], "SubmitTasks", terms)
+        credentials = [each.credential for each in tasks]
+        callers = await self._callers.identify_each(peer, credentials, "SubmitTasks", constraints)
         policy = await self._quotas.policy_cache.get()
         # Last, because a router retries NotPrimary for the first submission only if the whole call fails with it.
         owner = await self._owners.at(key_hash(model.home_of(tasks[0])))

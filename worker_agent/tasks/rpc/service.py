@@ -26,13 +26,13 @@ from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
-from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.data.state.writes import check_user
-from worker_agent.tasks.dispatcher.instances import Instance
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.queues import Entry
 from worker_agent.tasks.owner import queries, resident_admin, retention, schedules, secrets, threads
 from worker_agent.tasks.owner.host import Owners, ranges_of
@@ -40,9 +40,9 @@ from worker_agent.tasks.owner.jobs import connect
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.rows import PAGE_ROWS, Home
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
+from worker_agent.tasks.rpc.constraints import confine_frame, confine_hello
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
-from worker_agent.tasks.rpc.terms import confine_frame, confine_hello
 from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
@@ -97,10 +97,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)
         if request.is_routed:
-            peer, terms = caller_of(context), terms_of_caller(context)
+            peer, constraints = caller_of(context), constraints_of_caller(context)
             started_s = (loop := asyncio.get_running_loop()).time()
             try:
-                outcomes = await self._intake.submit(request, peer, terms, context.time_remaining())
+                outcomes = await self._intake.submit(request, peer, constraints, context.time_remaining())
             finally:  # What cannot be deferred may have arguments that take long to validate.
                 if request.may_defer and loop.time() > started_s + REQUEST_S_MAX:
                     self._unserved.note(started_s)
@@ -208,7 +208,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def FollowTasks(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request_iterator: AsyncIterator[task_pb2.FollowTasksRequest], context: Context
     ) -> None:
-        identify = partial(self._callers.identify_each, caller_of(context), terms=terms_of_caller(context))
+        identify = partial(self._callers.identify_each, caller_of(context), constraints=constraints_of_caller(context))
         await FollowStream(self._owners, identify).serve(request_iterator, context.write)
 
     async def WaitTasks(
@@ -459,10 +459,11 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             raise InvalidRequest("the first frame must have a hello")
         if (caller := caller_of(context)) and caller.id != hello.instance_id:
             raise Forbidden(f"{caller.uri} may not attach as instance {hello.instance_id!r}")
-        terms, has_frame, is_drained = terms_of_caller(context), asyncio.Event(), asyncio.Event()
-        confine_hello(hello, terms, context.peer())
+        constraints, has_frame, is_drained = constraints_of_caller(context), asyncio.Event(), asyncio.Event()
+        confine_hello(hello, constraints, context.peer())
         wake = has_frame.set
-        instance = self._driver.apply(node.connect, hello, terms is not None and not terms.holds_shards, wake)
+        is_stateless = constraints is not None and not constraints.holds_shards
+        instance = self._driver.apply(node.connect, hello, is_stateless, wake)
 
         async def read() -> None:
             frame: dispatch_pb2.InstanceFrame | None = first
@@ -470,7 +471,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 if instance.is_stateless:
                     if names := {each.pool for each in frame.offers}:
                         await self._router.catalog.get(lambda catalog: names <= {*catalog.pools})
-                    confine_frame(frame, instance.id, terms, self._instance_weight(instance.id), node.context.catalog)
+                    weight = self._instance_weight(instance.id)
+                    confine_frame(frame, instance.id, constraints, weight, node.context.catalog)
                 if instance.wake is wake:
                     self._driver.apply(node.on_frame, instance, frame)
                 while instance.unsent_bytes > UNSENT_BYTES_MAX:
@@ -500,7 +502,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 self._driver.apply(node.disconnect, instance)
 
 
-async def _verify_address(instance: Instance, hello: dispatch_pb2.InstanceHello) -> None:
+async def _verify_address(instance: AttachedInstance, hello: dispatch_pb2.InstanceHello) -> None:
     """Store an instance's address if it accepts a connection. Only then does a later refusal show that it is dead."""
     with suppress(OSError, ValueError, InvalidRequest):
         if hello.address and (address := await connect(hello.address)) and instance.incarnation == hello.incarnation:

@@ -39,7 +39,7 @@ class Broker(Protocol):
         """Release the connection, even if `open` failed. Never raises."""
 
 
-class Endpoint:
+class BrokerAddress:
     """A broker's address, which is safe to show. The rest of its URL is secret."""
 
     def __init__(self, product: str, url: str) -> None:

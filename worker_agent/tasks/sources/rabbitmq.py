@@ -17,7 +17,7 @@ from yarl import URL
 
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.tasks.model import batches
-from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, Delivery, Endpoint
+from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery
 
 PRIORITY_MAX = 10
 IDLE_S = 1.0
@@ -37,7 +37,7 @@ class Client:
     def __init__(self, url: str, queue: str) -> None:
         self._url = url
         self._queue = queue
-        self._endpoint = Endpoint("RabbitMQ", url)
+        self._endpoint = BrokerAddress("RabbitMQ", url)
         self._connection: AbstractConnection | None = None
         self._unsettled: dict[int, Delivery] = {}
         self._failure = ""

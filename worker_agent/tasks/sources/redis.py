@@ -21,7 +21,7 @@ from redis.backoff import NoBackoff
 
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, Delivery, Endpoint
+from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery
 
 POLL_S = 0.05
 
@@ -55,7 +55,7 @@ class Client:
     def __init__(self, url: str, queue: str) -> None:
         self._url = url
         self._keys = queue, f"{queue}:processing", f"{queue}:dead"
-        self._endpoint = Endpoint("Redis", url)
+        self._endpoint = BrokerAddress("Redis", url)
         self._redis: Any = None
 
     async def open(self) -> None:

@@ -43,7 +43,7 @@ from worker_agent.runtime import requests
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.inbox import STEP_NAME
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
-from worker_agent.runtime.replay.journal import Record
+from worker_agent.runtime.replay.journal import CallRecord
 from worker_agent.runtime.requests import Invocation, JournalEntry, R, Request
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.blobs import TaskBlobs
@@ -125,14 +125,14 @@ class _ShownReplay(Replay):
 
     may_enter_steps = False
 
-    async def _claim(self, record: Record, decode: Any) -> Any:
+    async def _claim(self, record: CallRecord, decode: Any) -> Any:
         try:
             return await super()._claim(record, decode)
         finally:
             if record.kind in ("step", "failure", "wake"):
                 _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
 
-    async def _run(self, call: Record, *arguments: Any, **options: Any) -> Any:
+    async def _run(self, call: CallRecord, *arguments: Any, **options: Any) -> Any:
         has_calls = any(path.startswith(f"{call.path}/") for path in self.journal.unclaimed)
         if not has_calls and not call.name.startswith(GRAPH_RUN_PREFIX):
             stop_replay(f"step {call.name!r} has no recorded result for these arguments")

@@ -40,7 +40,7 @@ class _Routed:
     address: str
 
 
-class Batch:
+class OperationBatch:
     """One call of `AsyncStateClient.execute`."""
 
     def __init__(self, calls: StateCalls, operations: Sequence[state_pb2.Operation], clock: Deadline) -> None:

@@ -42,7 +42,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.retry import WAIT_S_FIRST, RetryBudget, can_wait, may_retry
-from coordinator.common.rpc.shard_map import ShardMap, ShardTable, Target
+from coordinator.common.rpc.shard_map import ShardMapCache, ShardTable, Target
 from coordinator.common.rpc.state.types import Message
 from coordinator.common.rpc.state.windows import Windows
 from coordinator.common.rpc.workers import CONNECT_TIMEOUT_S, WorkerLink, WorkerLinks
@@ -171,7 +171,7 @@ class StateCalls:
     def __init__(self, masters: Masters, links: WorkerLinks, rng: random.Random) -> None:
         self._rng = rng
         self._budget = RetryBudget(RETRY_BURST, RETRIES_PER_S)
-        self.map = ShardMap(masters)
+        self.map = ShardMapCache(masters)
         self._links = links
         self.windows = Windows()
         self._watches: dict[_Watch, None] = {}

@@ -1,6 +1,6 @@
 """Multiplex state operations over one stream per worker, which is cheaper than one RPC each.
 
-Operations submitted during a write, or while the window is full (see outbox.py), are batched into the next message. The
+Operations submitted during a write, or while the window is full (send_window.py), join the next message. The
 cost per operation therefore falls as load rises. Responses arrive in any order, without head-of-line blocking.
 
 When a stream ends, unsent operations fail definitely. Sent but unanswered operations have an unknown outcome. A worker
@@ -29,7 +29,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
 from coordinator.common.rpc.errors import CLOSED, error_of
-from coordinator.common.rpc.outbox import Outbox
+from coordinator.common.rpc.send_window import SendWindow
 from coordinator.common.rpc.state.types import Response, response_of
 
 _log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class _Stream:
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[asyncio.Future[Response], float]] = {}
         """Operation number to its future and deadline."""
-        self._outbox: Outbox[state_pb2.NumberedOperation] = Outbox()
+        self._outgoing: SendWindow[state_pb2.NumberedOperation] = SendWindow()
         self._is_accepted = asyncio.Event()
         """Set once the worker accepts the stream. Nothing is sent earlier, so a rejection is definite."""
         self.task = asyncio.create_task(self._run(), name=f"state pipeline to {address}")
@@ -111,12 +111,12 @@ class _Stream:
     @property
     def is_over(self) -> bool:
         """Whether the stream has stopped accepting operations."""
-        return self._outbox.is_over
+        return self._outgoing.is_over
 
     def ask(
         self, operation: state_pb2.Operation, timeout_s: float, shard_id: int, epoch: int
     ) -> asyncio.Future[Response]:
-        if self._outbox.bytes > UNSENT_BYTES_MAX:
+        if self._outgoing.bytes > UNSENT_BYTES_MAX:
             raise Overloaded(f"the send queue for {self._address} is full; try again later")
         number, future = next(self._numbers), self._loop.create_future()
         self._waiting[number] = (future, self._loop.time() + timeout_s)
@@ -128,7 +128,7 @@ class _Stream:
 
         future.add_done_callback(ended)
         numbered = state_pb2.NumberedOperation(number=number, operation=operation, shard_id=shard_id, epoch=epoch)
-        self._outbox.put(numbered)
+        self._outgoing.put(numbered)
         return future
 
     def _time_out(self, number: int) -> None:
@@ -157,7 +157,7 @@ class _Stream:
             # Avoid `read()`, which drops buffered responses when the call ends.
             async for response in self._call:
                 self._is_accepted.set()
-                self._outbox.record_ack(response.read_part)
+                self._outgoing.record_ack(response.read_part)
                 for numbered in response.outcomes:
                     self._take(numbered)
         except aio.AioRpcError as failure:
@@ -187,7 +187,7 @@ class _Stream:
         # A write error ends the call, and the reader reports it.
         with suppress(aio.AioRpcError, aio.InternalError, asyncio.InvalidStateError):
             await self._is_accepted.wait()
-            while (part := await self._outbox.take()) is not None:
+            while (part := await self._outgoing.take()) is not None:
                 # Skip operations that expired or were cancelled in the queue. They must not be applied.
                 now_s, operations = self._loop.time(), []
                 for numbered in part:
@@ -196,7 +196,7 @@ class _Stream:
                         numbered.timeout_ms = max(1, round(min(end_s - now_s, TIMEOUT_S_MAX) * 1_000))
                         operations.append(numbered)
                 if operations:
-                    request = state_pb2.PipelineRequest(operations=operations, part=self._outbox.number_part())
+                    request = state_pb2.PipelineRequest(operations=operations, part=self._outgoing.number_part())
                     await self._call.write(request)
             await self._call.done_writing()
 
@@ -215,9 +215,9 @@ class _Stream:
 
     def _stop_sending(self, refusal: CoordinatorError | None = None) -> None:
         """Stop accepting operations and fail the unsent ones."""
-        self._outbox.end()
+        self._outgoing.end()
         unsent = refusal or Unreachable(f"the connection to {self._address} ended before this was sent")
-        for numbered in self._outbox.rest():
+        for numbered in self._outgoing.rest():
             self._fail(numbered.number, unsent)
 
     def _end(self, problem: CoordinatorError) -> None:

@@ -31,8 +31,8 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, WallMs
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
-from coordinator.core.control.proposals import Outcome, Proposals
-from coordinator.core.control.shards.stalls import Stalls
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.throttle import RECHECK_S, MoveThrottle
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
@@ -74,7 +74,7 @@ class BalanceControl:
         now: Monotonic,
         planning: Planning | None = None,
         crowded: Callable[[], frozenset[str]] = frozenset,
-        stalls: Stalls | None = None,
+        stalls: FailedCopies | None = None,
         throttle: MoveThrottle | None = None,
         is_damped: Callable[[Monotonic], bool] = lambda now: False,
     ) -> None:
@@ -85,7 +85,7 @@ class BalanceControl:
         self._pending_plan: _PendingPlan | None = None
         self._initial_plan: Future[list[tuple[int, tuple[str, ...]]]] | None = None
         self._crowded = crowded
-        self._stalls = stalls if stalls is not None else Stalls()
+        self._stalls = stalls if stalls is not None else FailedCopies()
         self._throttle = throttle if throttle is not None else MoveThrottle(settings)
         self._initial = Proposals("assign", tokens)
         self._starts = Proposals("balance", tokens)
@@ -178,11 +178,11 @@ class BalanceControl:
 
     def _on_proposal_ended(self, now: Monotonic, event: ProposalEnded) -> None:
         assigned = self._initial.end(now, event)
-        if assigned is not None and (assigned.outcome is not Outcome.APPLIED or not self._unassigned):
+        if assigned is not None and (assigned.outcome is not ProposalOutcome.APPLIED or not self._unassigned):
             self._initial_plan = None
         started = self._starts.end(now, event)
-        if started is not None and started.outcome is not Outcome.APPLIED:
-            self._schedule_plan(now, 0.0 if started.outcome is Outcome.STALE else WAITING_S)
+        if started is not None and started.outcome is not ProposalOutcome.APPLIED:
+            self._schedule_plan(now, 0.0 if started.outcome is ProposalOutcome.STALE else WAITING_S)
 
     def _schedule_plan(self, now: Monotonic, after_s: float = 0.0) -> None:
         self._waiting, self._waiting_due = (), None

@@ -22,8 +22,8 @@ from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, Node, Shard, WallMs
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
 from coordinator.core.control.proposals import Proposals
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.reports import Reports
-from coordinator.core.control.shards.stalls import Stalls
 from coordinator.core.control.shards.stats import StatsTracker
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
@@ -48,14 +48,14 @@ class MemoryPressureControl:
         reports: Reports,
         tokens: Tokens,
         now: Monotonic,
-        stalls: Stalls | None = None,
+        stalls: FailedCopies | None = None,
     ) -> None:
         self._state = state
         self._settings = settings
         self._stats = stats
         self._metrics_of = metrics_of
         self._reports = reports
-        self._stalls = stalls if stalls is not None else Stalls()
+        self._stalls = stalls if stalls is not None else FailedCopies()
         self._proposals = Proposals("memory_pressure", tokens)
         self._full_since: dict[str, Monotonic] = {}
         self._low_on_memory: frozenset[str] = frozenset()

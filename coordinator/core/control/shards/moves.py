@@ -18,9 +18,9 @@ The deadline is `COPY_DEADLINE_S` for COPYING and `HANDOFF_DEADLINE_S` otherwise
 - A silent source is not assumed to have handed off, because it may still serve reads. Either SuspectNode fails it over,
   or the deadline rolls the move back.
 - A move cannot roll back after the cutover, so the deadline removes the source even if the new primary is silent. The
-  source is kept only if the new primary or its copy is lost (machine/losses.py).
+  source is kept only if the new primary or its copy is lost (machine/failover.py).
 - A stalled copy is aborted, and its target is avoided for a while. If the primary cannot read or has lost the data, the
-  shard is avoided instead (stalls.py).
+  shard is avoided instead (failed_copies.py).
 - A copy is rolled back if its source's drain is cancelled or its target starts draining.
 - A copy is preempted when a lost replica returns quickly. That replica usually lacks seconds of log, whereas the target
   may need hours. Preemption is rate-limited, so a flapping worker cannot stop every copy from finishing.
@@ -38,8 +38,8 @@ from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase, NodeState, Shard, WallMs
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
 from coordinator.core.control.proposals import Proposals
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.reports import HANDED_OFF, LOST, SERVING, ReplicaStatus, Reports
-from coordinator.core.control.shards.stalls import Stalls
 from coordinator.core.control.timers import Timers, earliest
 from coordinator.core.machine.state import MoveChanged, NodeChanged, ShardChanged, State
 
@@ -66,13 +66,13 @@ class MoveControl:
         reports: Reports,
         tokens: Tokens,
         now: Monotonic,
-        stalls: Stalls | None = None,
+        stalls: FailedCopies | None = None,
         extra_s: Callable[[Monotonic, str, float], float] = lambda *_: 0,
     ) -> None:
         self._extra_s = extra_s
         self._state = state
         self._reports = reports
-        self._stalls = stalls if stalls is not None else Stalls()
+        self._stalls = stalls if stalls is not None else FailedCopies()
         self._proposals = Proposals("moves", tokens)
         self._seen: dict[int, _PhaseStart] = {}
         self._short_since: dict[int, Monotonic] = {}

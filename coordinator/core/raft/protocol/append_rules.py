@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft.protocol.entry import NO_OP, is_command
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation
 
 
-def adjust_append(message: Message, journal: Journal, commit_index: int, leader_id: str) -> None:
+def adjust_append(message: Message, journal: RaftLog, commit_index: int, leader_id: str) -> None:
     """Adjust an AppendEntries message in place so that this follower can safely process it.
 
     Raises ProtocolViolation if it is malformed, and CorruptData if it conflicts with a committed entry.

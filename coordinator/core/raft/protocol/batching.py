@@ -27,7 +27,7 @@ BURST_GAP_S = 0.006
 BURST_S_MAX = 0.03
 
 
-class Batcher:
+class ProposalBatcher:
     """Tracks a leader's queued proposals and its batch in flight. Times are monotonic seconds."""
 
     def __init__(self) -> None:

@@ -34,19 +34,19 @@ from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model import Members, WallMs
 from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from coordinator.core.machine.state import State, Transition
+from coordinator.core.raft.protocol.adaptive_timeout import AdaptiveTimeout
 from coordinator.core.raft.protocol.append_rules import adjust_append
-from coordinator.core.raft.protocol.batching import Batcher
+from coordinator.core.raft.protocol.batching import ProposalBatcher
 from coordinator.core.raft.protocol.clock_links import ClockedLinks
 from coordinator.core.raft.protocol.clocks import Clocks
-from coordinator.core.raft.protocol.elections import Elections, Outbox, Protections
+from coordinator.core.raft.protocol.elections import Elections, Protections, TransferLinks
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S, Callback, Links, SyncEngine, now_s
 from coordinator.core.raft.protocol.entry import NO_OP, is_command, payload_of, stamp, time_of
-from coordinator.core.raft.protocol.patience import Patience
 from coordinator.core.raft.protocol.replication import Replication
-from coordinator.core.raft.protocol.voters import Membership, Voters
+from coordinator.core.raft.protocol.voters import Voters, VoterStatus
 from coordinator.core.raft.stats import RaftStats, Traffic
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation
 
@@ -76,13 +76,13 @@ class Consensus:
         self,
         *,
         transport: Links,
-        journal: Journal,
+        journal: RaftLog,
         snapshots: SnapshotStore,
         apply: Apply,
         settings: RaftSettings,
         wall_ms: Callable[[], WallMs],
         rng: random.Random,
-        membership: Membership,
+        membership: VoterStatus,
         protections: Protections | None = None,
     ) -> None:
         self._transport = ClockedLinks(transport, Clocks(transport.nodes, settings, wall_ms))
@@ -94,7 +94,7 @@ class Consensus:
         self._rng = rng
         self._wall_ms = wall_ms
         self.state = State()
-        self.patience = Patience(settings)
+        self.adaptive_timeout = AdaptiveTimeout(settings)
         self._transitions: list[Transition] = []
         self._installed_index: int | None = None
         self._leader_commit_index = 0
@@ -109,12 +109,12 @@ class Consensus:
         """`sent_at_us` of the append being processed."""
         self._leader_sent_us = 0
         """`sent_at_us` of the latest append or snapshot chunk accepted from a leader."""
-        outbox = Outbox(self._transport, lambda: self.elections.is_transfer)
-        self._engine = SyncEngine(self, transport.self_id, others, settings, outbox, rng.getrandbits(62))
+        links = TransferLinks(self._transport, lambda: self.elections.is_transfer)
+        self._engine = SyncEngine(self, transport.self_id, others, settings, links, rng.getrandbits(62))
         self.voters = Voters(transport.self_id, membership, journal, transport.disk_of)
         self.elections = Elections(self._engine, others, settings, self._protections, self.voters, self._transport)
         self.replication = Replication(self._engine, journal, snapshots, self._transport)
-        self._batcher = Batcher()
+        self._batcher = ProposalBatcher()
         self._load_storage()
         self.voters.applied(self.state, self.applied_index)
         self._follow_members()
@@ -355,7 +355,7 @@ class Consensus:
                 return
             case "append_entries":
                 self._request_sent_us = message["sent_at_us"]
-                self.patience.on_append(now_s(), str(node.id), message["term"])
+                self.adaptive_timeout.on_append(now_s(), str(node.id), message["term"])
                 if message["term"] < self.term:
                     # The sender is a stale leader, so the response must not extend its lease.
                     self._request_sent_us = 0
@@ -486,7 +486,7 @@ class Consensus:
     def election_timeout_s(self) -> float:
         """Return a new randomized election timeout."""
         timeout_s = self._rng.uniform(self._settings.election_timeout_s_min, self._settings.election_timeout_s_max)
-        return timeout_s * self.patience.slowdown(now_s())
+        return timeout_s * self.adaptive_timeout.slowdown(now_s())
 
     def replicate(self, *, is_heartbeat: bool) -> None:
         """Send the appends that are due."""

@@ -59,7 +59,7 @@ class Protections:
     """On a log conflict, the follower asks for the entry after its commit index."""
 
 
-class Outbox:
+class TransferLinks:
     """Wraps `Links` for PySyncObj, to flag the vote requests that are part of a leadership transfer."""
 
     def __init__(self, links: Links, is_transfer: Callable[[], bool]) -> None:

@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.clock import monotonic_s
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Entry, RaftLog
 from coordinator.core.raft.transport.frames import Message
 
 # Importing PySyncObj replaces these functions, process-wide, with Windows shims that raise on other systems. Restore
@@ -225,7 +225,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
 
     # Accessors
 
-    def install_storage(self, journal: Journal, snapshots: Any, term: int, voted_for: str | None) -> None:
+    def install_storage(self, journal: RaftLog, snapshots: Any, term: int, voted_for: str | None) -> None:
         """Replace PySyncObj's journal, serializer and poller, and restore the term and vote."""
         self._poller = _NoPoller()
         self._SyncObj__serializer = snapshots

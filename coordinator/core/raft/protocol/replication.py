@@ -14,7 +14,7 @@ from __future__ import annotations
 from pysyncobj.node import Node
 
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S, Links, SyncEngine, now_s
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message
 
@@ -29,7 +29,7 @@ COMMIT_NOTIFY_DELAY_S = 0.005
 class Replication:
     """The leader's replication progress for each follower."""
 
-    def __init__(self, engine: SyncEngine, journal: Journal, snapshots: SnapshotStore, transport: Links) -> None:
+    def __init__(self, engine: SyncEngine, journal: RaftLog, snapshots: SnapshotStore, transport: Links) -> None:
         self._engine = engine
         self._journal = journal
         self._snapshots = snapshots

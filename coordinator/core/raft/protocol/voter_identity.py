@@ -18,8 +18,8 @@ from coordinator.common.model.errors import CorruptData, MasterRemoved
 from coordinator.core.machine.state import State
 from coordinator.core.raft.interface import Machine, PeerProgress
 from coordinator.core.raft.protocol.consensus import Consensus
-from coordinator.core.raft.protocol.voters import Membership
-from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.protocol.voters import VoterStatus
+from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.frames import ProtocolViolation
 from coordinator.core.raft.transport.peers import PeerTransport
@@ -30,7 +30,9 @@ log = logging.getLogger(__name__)
 class VoterIdentity:
     """Advertises this master's identity, validates peers, and promotes the local disk from learner to voter."""
 
-    def __init__(self, transport: PeerTransport, identity: Identity, machine: Machine, settings: RaftSettings) -> None:
+    def __init__(
+        self, transport: PeerTransport, identity: DiskIdentity, machine: Machine, settings: RaftSettings
+    ) -> None:
         self.identity = identity
         self._settings = settings
         self._transport = transport
@@ -44,9 +46,9 @@ class VoterIdentity:
         transport.check_peer = self._check_peer
 
     @property
-    def membership(self) -> Membership:
+    def membership(self) -> VoterStatus:
         """The initial membership to pass to `Consensus`."""
-        return Membership(tuple(self.identity.masters), self.identity.disk_id, self.identity.is_voter)
+        return VoterStatus(tuple(self.identity.masters), self.identity.disk_id, self.identity.is_voter)
 
     def attach(self, consensus: Consensus) -> None:
         """Start tracking `consensus`."""

@@ -51,11 +51,11 @@ from coordinator.common.model import Members
 from coordinator.core.machine.masters import admission, members_in
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class VoterStatus:
     """What the local disk's identity file says about voting."""
 
     initial: tuple[str, ...]
@@ -77,7 +77,7 @@ class _Change:
 class Voters:
     """One master's view of the voting disks. `disk_of(id)` returns the disk id from a peer's hello."""
 
-    def __init__(self, self_id: str, membership: Membership, journal: Journal, disk_of: Callable[[str], str]) -> None:
+    def __init__(self, self_id: str, membership: VoterStatus, journal: RaftLog, disk_of: Callable[[str], str]) -> None:
         self.is_voter = membership.is_voter
         """Whether the local disk was promoted, by bootstrap or by admission."""
         self._self_id = self_id

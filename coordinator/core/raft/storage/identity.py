@@ -32,7 +32,7 @@ def _random_disk_id() -> str:
     return secrets.token_hex(8)
 
 
-class Identity:
+class DiskIdentity:
     """The contents of `identity.json`. Every update is durable when it returns."""
 
     def __init__(self, directory: Path, new_disk_id: Callable[[], str] = _random_disk_id) -> None:

@@ -70,7 +70,7 @@ _fdatasync: Callable[[int], None] = partial(sync_file, is_data_only=True)
 log = logging.getLogger(__name__)
 
 
-class Journal(JournalInterface):  # type: ignore[misc]
+class RaftLog(JournalInterface):  # type: ignore[misc]
     """PySyncObj's journal interface, backed by a directory. The constructor recovers any existing log.
 
     Invariant: `self[i]` has index `self[0][1] + i`, and the segments hold at least these entries.

@@ -14,7 +14,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.machine import apply_bytes
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP, payload_of, time_of
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.storage.vote import owner_of
 
@@ -34,7 +34,7 @@ def recover_state(directory: Path) -> RecoveredState:
     """Replay a master's data directory. Pass a copy, because opening it modifies files. Raises CorruptData or
     OSError."""
     owner = owner_of(directory)
-    journal = Journal(directory, owner)
+    journal = RaftLog(directory, owner)
     try:
         with ThreadPoolExecutor(1) as executor:
             snapshot = SnapshotStore(directory, executor).load(journal.holds)

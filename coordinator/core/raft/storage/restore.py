@@ -17,8 +17,8 @@ from coordinator.common.runtime.files import make_private_directory, write_durab
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP
 from coordinator.core.raft.storage.files import SNAPSHOT_NAME
-from coordinator.core.raft.storage.identity import Identity
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.identity import DiskIdentity
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, encode_file
 
 IGNORED_NAMES = frozenset({"lock", "lost+found"})
@@ -42,11 +42,11 @@ def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], 
     """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
     require_empty(directory)
     make_private_directory(directory)
-    identity = Identity(directory)
+    identity = DiskIdentity(directory)
     identity.set_cluster_id(state.cluster_id)
     identity.set_masters(masters)
     identity.become_voter()
-    journal = Journal(directory, owner)
+    journal = RaftLog(directory, owner)
     try:
         journal.setCurrentTerm(term, None)
     finally:

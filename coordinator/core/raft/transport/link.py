@@ -47,15 +47,15 @@ class LinkOwner(Protocol):
         """Validate a hello and return the peer. Raises ProtocolViolation to reject it."""
         ...
 
-    def socket_opened(self, link: Link) -> None:
+    def socket_opened(self, link: PeerLink) -> None:
         """Start tracking the link's socket."""
         ...
 
-    def socket_closed(self, link: Link) -> None:
+    def socket_closed(self, link: PeerLink) -> None:
         """Stop tracking the link's socket."""
         ...
 
-    def admit(self, link: Link) -> str:
+    def admit(self, link: PeerLink) -> str:
         """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         ...
 
@@ -63,11 +63,11 @@ class LinkOwner(Protocol):
         """Log why an unidentified connection was closed."""
         ...
 
-    def established(self, link: Link) -> None:
+    def established(self, link: PeerLink) -> None:
         """Handle a completed handshake."""
         ...
 
-    def disconnected(self, link: Link) -> None:
+    def disconnected(self, link: PeerLink) -> None:
         """Handle the end of the connection."""
         ...
 
@@ -84,7 +84,7 @@ class LinkOwner(Protocol):
         ...
 
 
-class Link(asyncio.Protocol):
+class PeerLink(asyncio.Protocol):
     """One peer connection. `peer` is None until a valid hello arrives."""
 
     def __init__(self, owner: LinkOwner, dialled_id: str) -> None:

@@ -58,7 +58,7 @@ from coordinator.core.raft.transport.frames import (
     pack,
     to_frame,
 )
-from coordinator.core.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
+from coordinator.core.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, PeerLink
 
 CONGESTED_BYTES = 2 << 20
 UNIDENTIFIED_MAX = 64
@@ -81,12 +81,12 @@ REFUSALS_WINDOW_S = 60.0
 log = logging.getLogger(__name__)
 
 
-def _same(link: Link) -> Link:
+def _same(link: PeerLink) -> PeerLink:
     return link
 
 
 class PeerTransport(Transport):  # type: ignore[misc]
-    """PySyncObj's Transport, implemented with `Link` connections.
+    """PySyncObj's Transport, implemented with `PeerLink` connections.
 
     The owner sets these callbacks:
         on_activity: Called after messages were delivered or a link closed.
@@ -129,12 +129,12 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
         """Accepted sockets whose transport is still being set up."""
         self._dialers: dict[str, asyncio.Task[None]] = {}
-        self._links: dict[str, Link] = {}
-        self._unidentified: dict[Link, None] = {}
+        self._links: dict[str, PeerLink] = {}
+        self._unidentified: dict[PeerLink, None] = {}
         """An ordered set, oldest first."""
         self._refusals = 0
         self._refusals_reset_at = 0.0
-        self._open: dict[Link, None] = {}
+        self._open: dict[PeerLink, None] = {}
         """An ordered set of the links with an open socket, including those that are closing."""
         self._checked_at = 0.0
         self._is_stopped = False
@@ -225,7 +225,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     async def _handshake(self, connection: socket.socket, address: str) -> None:
         """Wrap an accepted socket in a link, after the TLS handshake if enabled. The loop closes it on failure."""
-        link = Link(self, "")
+        link = PeerLink(self, "")
         context = self._credentials.loaded.server_context if self._credentials else None
         try:
             async with asyncio.timeout(HELLO_S_MAX):
@@ -237,7 +237,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self.log_refusal(address, reason_of(error))
             self._abandon(link)
 
-    def _abandon(self, link: Link) -> None:
+    def _abandon(self, link: PeerLink) -> None:
         """Abort a link whose setup failed or timed out, in case it was established anyway.
 
         After a process stall, the hello and the timeout can be handled in the same iteration. The event loop then
@@ -251,10 +251,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         last_problem = ""
         while peer := await self._next_to_dial(id):
             problem, backoff.delay_s_max = "", REDIAL_S_MAX
-            link = Link(self, peer.id)
+            link = PeerLink(self, peer.id)
             try:
                 async with asyncio.timeout(HELLO_S_MAX):
-                    make: Callable[[], Link] = partial(_same, link)
+                    make: Callable[[], PeerLink] = partial(_same, link)
                     await self.loop.create_connection(
                         make,
                         peer.host,
@@ -309,7 +309,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             elif now - link.sent_at > self._idle_s / 4:
                 link.write(KEEP_ALIVE)
 
-    def _check_certificate(self, link: Link) -> str:
+    def _check_certificate(self, link: PeerLink) -> str:
         """Return why the peer's certificate is no longer accepted, or ""."""
         if self._credentials is None or not link.certificate:
             return ""
@@ -356,15 +356,15 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self.hellos[hello.from_id] = hello
         return self.nodes.setdefault(hello.from_id, Node(hello.from_id))
 
-    def socket_opened(self, link: Link) -> None:
+    def socket_opened(self, link: PeerLink) -> None:
         """Start tracking a link's socket."""
         self._open[link] = None
 
-    def socket_closed(self, link: Link) -> None:
+    def socket_closed(self, link: PeerLink) -> None:
         """Stop tracking a link's socket."""
         self._open.pop(link, None)
 
-    def admit(self, link: Link) -> str:
+    def admit(self, link: PeerLink) -> str:
         """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         if self._is_stopped:
             return "this master is shutting down"
@@ -373,7 +373,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._unidentified[link] = None
         return ""
 
-    def established(self, link: Link) -> None:
+    def established(self, link: PeerLink) -> None:
         """Activate a link after its handshake, replacing any older link to the same peer."""
         assert link.peer is not None
         self._unidentified.pop(link, None)
@@ -385,7 +385,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         log.info("%s: connected to master %s", self.self_id, link.name)
         self._onNodeConnected(link.peer)
 
-    def disconnected(self, link: Link) -> None:
+    def disconnected(self, link: PeerLink) -> None:
         """Remove a closed link, and notify the engine if it was the active one."""
         self._unidentified.pop(link, None)
         if link.peer is not None and self._links.get(link.peer.id) is link:

@@ -35,7 +35,7 @@ from coordinator.common.tls import certificates
 from coordinator.common.tls.audit import AuditLog
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.interceptor import AuthorizationInterceptor
-from coordinator.common.tls.policy import Policy, is_trusted
+from coordinator.common.tls.policy import AccessRules, is_trusted
 from coordinator.features.auth.access.client import fetch_policy, renew_certificate
 
 SERVICE_NAME = "coordinator.api.v1.DaemonAccessService"
@@ -106,8 +106,8 @@ class Guard(TableCache, DaemonAccessServiceServicer):
             content = await in_thread(read_if_exists, self._path)
             saved = api.AccessPolicy.FromString(content or b"")
             self._saved_digest = saved.digest
-            saved.digest = b""  # Fetch it again, in case the file is damaged.
-            credentials.policy = Policy(saved)
+            saved.digest = b""  # Fetch it again, in case the file is corrupt.
+            credentials.policy = AccessRules(saved)
         except DecodeError:
             _log.error("%s is corrupt; revocations are not enforced until the masters answer", self._path)
         self.start_polling()
@@ -193,7 +193,7 @@ class Guard(TableCache, DaemonAccessServiceServicer):
             if response.policy.trust_bundle != known.trust_bundle:
                 self._renew_at_s = 0.0
                 self._renewal_backoff.reset()
-            credentials.policy = Policy(response.policy)
+            credentials.policy = AccessRules(response.policy)
             self._policy_changed.set()
 
     # Files

@@ -10,13 +10,13 @@ from coordinator.api.v1.access_types_pb2 import Revocation, SetTrustBundle, Trus
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.tls.certificates import DAEMON_ROLES, Role, id_space
-from coordinator.common.tls.terms import bind_key
+from coordinator.common.tls.constraints import bind_key
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart, machine_parts
 from coordinator.core.machine.nodes import check_name
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
-from coordinator.features.auth.enrolment.machine import ENROLMENTS, delete_all_tokens, revoke_enrolment, terms_of
+from coordinator.features.auth.enrolment.machine import ENROLMENTS, constraints_of, delete_all_tokens, revoke_enrolment
 from coordinator.features.auth.keys.machine import expose_grant_key
 
 
@@ -39,7 +39,7 @@ def policy_sources(state: State) -> tuple[object, ...]:
 def build_policy(state: State) -> AccessPolicy:
     """Extract the policy that daemons enforce."""
     keys = {
-        row.node_id: bind_key(row.key_hash, terms_of(row))
+        row.node_id: bind_key(row.key_hash, constraints_of(row))
         for row in ENROLMENTS.of(state).values()
         if not row.is_revoked
     }

@@ -10,7 +10,7 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import enrolment_pb2
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
-from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerConstraints
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
@@ -60,7 +60,7 @@ class AsyncJoinTokensClient(Namespace):
         """
         if role not in ("instance", "worker", "master"):
             raise InvalidRequest(f'invalid role {role!r}; use "instance", "worker" or "master"')
-        terms = WorkerTerms(
+        constraints = WorkerConstraints(
             holds_shards=role != "instance",
             pools=[pools] if isinstance(pools, str) else pools,
             labels=labels,
@@ -70,7 +70,9 @@ class AsyncJoinTokensClient(Namespace):
             gateway=gateway,
         )
         token = JoinToken()
-        command = CreateJoinToken(public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s, terms=terms)
+        command = CreateJoinToken(
+            public_key=token.public_key, node_id=node_id, uses=uses, ttl_s=ttl_s, constraints=constraints
+        )
         command.admits_master = role == "master"
         request = enrolment_pb2.CreateJoinTokenRequest(token=command, request_id=new_request_id())
         response = await self._masters.call(lambda link: link.stub(EnrolmentServiceStub).CreateJoinToken, request)

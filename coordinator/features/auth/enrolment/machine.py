@@ -14,7 +14,7 @@ from coordinator.api.v1.enrolment_types_pb2 import (
     Enrolment,
     JoinTokenRecord,
     RevokeJoinToken,
-    WorkerTerms,
+    WorkerConstraints,
 )
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.options import DAY_S, check_id
@@ -51,7 +51,7 @@ def add_token(draft: Draft, command: CreateJoinToken) -> str:
         uses_left=command.uses,
         expires_unix_ms=draft.time_ms + round(command.ttl_s * 1_000),
         admits_master=command.admits_master,
-        terms=command.terms if command.HasField("terms") else None,
+        constraints=command.constraints if command.HasField("constraints") else None,
     )
     if token.id in JOIN_TOKENS.of(draft):
         raise Refused(RefusalReason.ALREADY_EXISTS, f"join token {token.id} exists; generate a new key")
@@ -81,10 +81,10 @@ def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None
             raise reserved_id(claim.node_id)
         return
     if current is not None and current.key_hash == claim.key_hash:
-        if current.terms != claim.terms and not token.node_id:  # Changing a worker's terms must be deliberate.
+        if current.constraints != claim.constraints and not token.node_id:  # Changing them must be deliberate.
             raise reserved_id(claim.node_id)
         held = (claim.node_id in shard.replicas for shard in shards_naming(state, claim.node_id))
-        if claim.HasField("terms") and not claim.terms.holds_shards and any(held):
+        if claim.HasField("constraints") and not claim.constraints.holds_shards and any(held):
             raise Refused(RefusalReason.PRECONDITION, f"worker {claim.node_id} holds shards; use --role worker")
         return
     name = claim.node_id.casefold()
@@ -98,9 +98,9 @@ def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None
         raise reserved_id(claim.node_id)
 
 
-def terms_of(enrolment: Enrolment) -> WorkerTerms | None:
-    """Return the terms in an enrolled worker's certificate."""
-    return enrolment.terms if enrolment.HasField("terms") else None
+def constraints_of(enrolment: Enrolment) -> WorkerConstraints | None:
+    """Return the constraints in an enrolled worker's certificate."""
+    return enrolment.constraints if enrolment.HasField("constraints") else None
 
 
 def reserved_id(node_id: str) -> Refused:

@@ -13,7 +13,7 @@ from coordinator.api.v1 import enrolment_pb2 as api
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceServicer, add_EnrolmentServiceServicer_to_server
-from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken, WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken, WorkerConstraints
 from coordinator.common.config.loader import render, worker_settings
 from coordinator.common.config.schema import list_options
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, SecuritySettings
@@ -21,8 +21,8 @@ from coordinator.common.model.errors import ConfigError, Forbidden, InvalidReque
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import key_hash, requested_key
+from coordinator.common.tls.constraints import complete_constraints, validate_constraints, with_constraints
 from coordinator.common.tls.interceptor import peer_of
-from coordinator.common.tls.terms import complete_terms, validate_terms, with_terms
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.auth.enrolment.machine import (
@@ -30,8 +30,8 @@ from coordinator.features.auth.enrolment.machine import (
     INVALID_TOKEN,
     JOIN_TOKENS,
     check_enrolment,
+    constraints_of,
     reserved_id,
-    terms_of,
 )
 from coordinator.features.auth.enrolment.signing import read_ca_hash, read_ca_key, sign_worker
 from coordinator.features.auth.enrolment.token import JOIN_PATH, is_signed_by
@@ -54,7 +54,7 @@ class EnrolmentService(EnrolmentServiceServicer):
         config = self._master.config
         if request.token.node_id:
             worker_settings(config, request.token.node_id)  # Rejects a master's id.
-        validate_terms(request.token.terms)
+        validate_constraints(request.token.constraints)
         ca_hash = await in_thread(read_ca_hash, config)
         await self._master.submit(Command(create_join_token=request.token), request.request_id, context)
         return api.CreateJoinTokenResponse(ca_hash=ca_hash, addresses=[each.http_address for each in config.masters])
@@ -80,7 +80,7 @@ class EnrolmentService(EnrolmentServiceServicer):
             raise Forbidden(
                 f"worker {request.node_id} is not enrolled with this key, or was removed; join with a new token"
             )
-        config = worker_config(self._master.config, request.node_id, terms_of(enrolment))
+        config = worker_config(self._master.config, request.node_id, constraints_of(enrolment))
         return api.GetWorkerConfigResponse(toml=render(config, all_secrets=True))
 
     async def ExportMasterFiles(
@@ -100,12 +100,12 @@ class EnrolmentService(EnrolmentServiceServicer):
         return api.ExportMasterFilesResponse(toml=render(shared, all_secrets=True), ca_key=ca_key)
 
 
-def worker_config(config: ClusterConfig, node_id: str, terms: WorkerTerms | None) -> ClusterConfig:
+def worker_config(config: ClusterConfig, node_id: str, constraints: WorkerConstraints | None) -> ClusterConfig:
     """Return the configuration to send to a joining worker, with that worker's own settings in [worker]."""
     settings = worker_settings(config, node_id)
-    if terms is not None:
-        settings = with_terms(settings, terms)
-        config = config if terms.holds_shards else without_shard_secrets(config)
+    if constraints is not None:
+        settings = with_constraints(settings, constraints)
+        config = config if constraints.holds_shards else without_shard_secrets(config)
     return replace(
         config,
         cron=replace(config.cron, jobs=()),
@@ -173,13 +173,13 @@ async def _join(master: Master, body: bytes, peer: str) -> bytes:
     if worker_settings(master.config, request.node_id) in master.config.workers and not token.node_id:
         raise reserved_id(request.node_id)
     key = requested_key(request.signing_request)
-    terms = complete_terms(token.terms, worker_settings(master.config, request.node_id))
-    claim = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id, terms=terms)
+    constraints = complete_constraints(token.constraints, worker_settings(master.config, request.node_id))
+    claim = Enrolment(node_id=request.node_id, key_hash=key_hash(key), token_id=token.id, constraints=constraints)
     state = await master.read(CONSISTENCY_LINEARIZABLE, None)
     check_enrolment(state, claim, master.clock.wall_ms())
     try:
         # Sign first, so that a master without the CA key does not use up the token.
-        ca, certificate = await in_thread(sign_worker, master.config, claim.node_id, key, terms)
+        ca, certificate = await in_thread(sign_worker, master.config, claim.node_id, key, constraints)
     except ConfigError as error:
         _log.warning("cannot enrol worker %s: %s", claim.node_id, error)
         raise ConfigError(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.runtime.files import read_if_exists
@@ -33,17 +33,17 @@ def read_ca_key(config: ClusterConfig) -> bytes:
 
 
 def sign_worker(
-    config: ClusterConfig, node_id: str, key: EllipticCurvePublicKey, terms: WorkerTerms
+    config: ClusterConfig, node_id: str, key: EllipticCurvePublicKey, constraints: WorkerConstraints
 ) -> tuple[bytes, bytes]:
     """Return (trust bundle, worker certificate) as PEM; both empty in plaintext mode. Raises ConfigError."""
     if config.security.mode == PLAINTEXT:
         return b"", b""
-    identity = Identity(config.name, Role.WORKER if terms.holds_shards else Role.INSTANCE, node_id)
+    identity = Identity(config.name, Role.WORKER if constraints.holds_shards else Role.INSTANCE, node_id)
     return sign(
         Path(config.security.directory),
         identity,
         key,
         datetime.datetime.now(datetime.UTC),
         is_enrolled=True,
-        terms=terms,
+        constraints=constraints,
     )

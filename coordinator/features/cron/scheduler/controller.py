@@ -45,7 +45,7 @@ from coordinator.core.control.interface import (
     Tokens,
 )
 from coordinator.core.control.proposals import InFlight
-from coordinator.core.control.timers import Batcher, Moment
+from coordinator.core.control.timers import Moment, SubjectBatcher
 from coordinator.core.machine.state import NodeChanged, SettingsChanged, State
 from coordinator.features.cron.launches.job_workers import (
     affects_launches,
@@ -98,7 +98,7 @@ class CronControl:
         self._late_throttle = StartThrottle(late, settings.catch_up_per_s, now, wall)
         self._jobs: dict[str, TrackedJob] = {}
         self._due: list[tuple[WallMs, str]] = []
-        self._reported: Batcher[LaunchKey] = Batcher(REPORT_BATCH_S)
+        self._reported: SubjectBatcher[LaunchKey] = SubjectBatcher(REPORT_BATCH_S)
         self._backing_off: set[str] = set()
         self._skips = SkipRecorder()
         self._planner = CatchUpPlanner()

@@ -44,7 +44,7 @@ EARLY_MESSAGES_MAX = 5
 IS_FALSE = "the condition is false"
 
 
-class Observation(NamedTuple):
+class ConditionResult(NamedTuple):
     """The result of a condition for one subject. A subject whose sources are silent has none."""
 
     holds: bool | None
@@ -53,7 +53,7 @@ class Observation(NamedTuple):
     cause: str = ""
 
 
-Observe = Callable[[AlertRule], Mapping[str, Observation]]
+Observe = Callable[[AlertRule], Mapping[str, ConditionResult]]
 """Evaluates a rule's condition for every subject."""
 
 
@@ -107,7 +107,7 @@ class Evaluation:
         # A timestamp from a clock that was far ahead must not suspend alerting until that time.
         return abs(self._now_ms - since_ms) >= wait_ms
 
-    def _update_alerts(self, name: str, observations: Mapping[str, Observation]) -> Iterator[Command]:
+    def _update_alerts(self, name: str, observations: Mapping[str, ConditionResult]) -> Iterator[Command]:
         alerts, update = self._alerts[name], UpdateAlerts(rule=name)
         for subject in sorted({*alerts, *(subject for subject, seen in observations.items() if seen.holds)}):
             result = self._advance(name, subject, observations.get(subject))
@@ -123,7 +123,7 @@ class Evaluation:
         if update.alerts or update.ended:
             yield Command(update_alerts=update)
 
-    def _advance(self, name: str, subject: str, seen: Observation | None) -> Alert | str:
+    def _advance(self, name: str, subject: str, seen: ConditionResult | None) -> Alert | str:
         """Return an alert's next state, or the reason why it ends."""
         rule, alert = self.rules.get(name), deepcopy(self._alerts[name].get(subject, Alert()))
         if rule is None:

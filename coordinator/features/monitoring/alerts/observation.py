@@ -7,18 +7,18 @@ from collections.abc import Container
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.state import State
-from coordinator.features.monitoring.alerts.evaluation import Observation
+from coordinator.features.monitoring.alerts.evaluation import ConditionResult
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.expression import Expression, parse
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import CLUSTER, METRICS, Subject, parse_scope
 
-_FALSE, _IDLE = Observation(holds=False), Observation(holds=None)
+_FALSE, _IDLE = ConditionResult(holds=False), ConditionResult(holds=None)
 
 
 def observe(
     monitor: Monitor, state: State, rule: AlertRule, only: Container[str] | None = None
-) -> dict[str, Observation]:
+) -> dict[str, ConditionResult]:
     """Evaluate a rule's condition for each subject whose sources report. `only` restricts it to some subjects."""
     try:
         scope = parse_scope(rule.scope)
@@ -37,7 +37,7 @@ def observe(
         if holds := monitor.evaluate(condition, subject):
             inputs = monitor.inputs(condition, subject).items()
             values = ", ".join(f"{text}={round(value, 2):.12g}" for text, value in inputs if value is not None)
-            observations[name] = Observation(holds, values, monitor.cause(condition, subject))
+            observations[name] = ConditionResult(holds, values, monitor.cause(condition, subject))
         elif holds is not None:
             observations[name] = _FALSE
         elif (rule.name, name) in ALERTS.of(state) and _has_sources(monitor, condition, subject):

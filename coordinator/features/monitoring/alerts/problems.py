@@ -9,7 +9,7 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Problem
-from coordinator.features.monitoring.alerts.evaluation import CLUSTER, Evaluation, Observation
+from coordinator.features.monitoring.alerts.evaluation import CLUSTER, ConditionResult, Evaluation
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.rules import CAUSES, SYMPTOMS
@@ -34,14 +34,14 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
     """Yield one problem per rule and cause. Rules in CAUSES come first, and show even before their alerts fire."""
     evaluation = Evaluation(state, settings, now_ms)
     rules = {name: rule for name, rule in evaluation.rules.items() if rule.severity != "info"}
-    shown: dict[str, dict[str, Observation]] = {name: {} for name in (*CAUSES, *SYMPTOMS, *rules) if name in rules}
+    shown: dict[str, dict[str, ConditionResult]] = {name: {} for name in (*CAUSES, *SYMPTOMS, *rules) if name in rules}
     silenced = set()
     for alert in ALERTS.sorted_rows(state):
         has_lasted = now_ms - alert.since_unix_ms >= SYMPTOM_INTERVALS * settings.interval_s * 1_000
         if alert.rule in rules and (alert.fired_unix_ms or (alert.rule in SYMPTOMS and has_lasted)):
             age = format_duration(max(0, now_ms - alert.no_data_since_unix_ms) / 1_000)
             values = f"{alert.values}, no data for {age}" if alert.no_data_since_unix_ms else alert.values
-            shown[alert.rule][alert.subject] = Observation(True, values, alert.cause)
+            shown[alert.rule][alert.subject] = ConditionResult(True, values, alert.cause)
             if evaluation.status(alert)[0] == "silenced":
                 silenced.add((alert.rule, alert.subject))
     for name, alerts in shown.items():

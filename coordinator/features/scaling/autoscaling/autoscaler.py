@@ -22,7 +22,7 @@ from coordinator.features.monitoring.expression import Window, parse
 from coordinator.features.scaling.autoscaling.demand import Demand, DemandTracker
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_in, limit_scale_out, minimum_size
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.relief import WORK_METRICS
+from coordinator.features.scaling.autoscaling.scale_out_gain import WORK_METRICS
 from coordinator.features.scaling.autoscaling.settings import INDIRECT_RULES, PoolScalingSettings, ScalingRule
 from coordinator.features.scaling.autoscaling.trials import Trials
 
@@ -55,7 +55,7 @@ RECORDED_METRICS = (
 _ROUTINE_LIMITS = ("", Limit.MINIMUM, Limit.SCALE_OUT_COOLDOWN, Limit.SCALE_IN_COOLDOWN, Limit.SETTLING)
 
 
-class Observation(NamedTuple):
+class ScalingInputs(NamedTuple):
     """The inputs of one round."""
 
     now_s: float
@@ -98,7 +98,7 @@ class Autoscaler:
         """The rule and limit of the latest decision."""
         self._outcome_since_s = 0.0
 
-    def decide(self, scale: PoolScale | None, seen: Observation) -> Decision:
+    def decide(self, scale: PoolScale | None, seen: ScalingInputs) -> Decision:
         """Take a sample and return the decision for it. `scale` is None for a pool that has no state yet."""
         if scale:
             self._trials.follow(scale, seen.now_s)
@@ -126,7 +126,7 @@ class Autoscaler:
             return True  # The start or the end of an outage.
         return decision.limit not in _ROUTINE_LIMITS and (last is None or last.limit != decision.limit)
 
-    def _sample(self, seen: Observation) -> Demand | None:
+    def _sample(self, seen: ScalingInputs) -> Demand | None:
         """Update the averages and rule timers. Return None if demand is unknown."""
         metrics, now_s = seen.metrics, seen.now_s
         if "busy_slots" not in metrics or "queue_depth" not in metrics:
@@ -147,7 +147,7 @@ class Autoscaler:
         self._trials.observe(now_s, seen.fleet.ready, metrics, seen.window, self._adding & self._true_since_s.keys())
         return demand
 
-    def _choose(self, scale: PoolScale | None, seen: Observation, demand: Demand | None) -> tuple[_Proposal, Bound]:
+    def _choose(self, scale: PoolScale | None, seen: ScalingInputs, demand: Demand | None) -> tuple[_Proposal, Bound]:
         settings, fleet = self._settings, seen.fleet
         low, high = minimum_size(settings, fleet), settings.instances_max
         if scale is None:
@@ -168,7 +168,7 @@ class Autoscaler:
         if size and 0 < seen.metrics["busy_slots"] <= seen.metrics.get("tasks_stuck", 0):
             return _Proposal(size, Cause.STEADY, "all running tasks hang"), Bound(size, Limit.HANGING)
         increases = [self._limit_increase(scale, seen, demand, each) for each in self._increases(scale, seen, demand)]
-        useless = [pair for pair in increases if pair[1].limit == Limit.NO_RELIEF]
+        useless = [pair for pair in increases if pair[1].limit == Limit.NO_GAIN]
         if len(useless) < len(increases):
             for each, bound in increases:
                 if bound.size > size and each.rule != Cause.RESIDENTS:
@@ -188,7 +188,7 @@ class Autoscaler:
         return _Proposal(size, Cause.STEADY, reason), Bound(size)
 
     def _limit_increase(
-        self, scale: PoolScale, seen: Observation, demand: Demand, proposal: _Proposal
+        self, scale: PoolScale, seen: ScalingInputs, demand: Demand, proposal: _Proposal
     ) -> tuple[_Proposal, Bound]:
         ceiling, evidence = self._trials.limit(proposal.rule, scale.desired, max(demand.stable, demand.burst))
         if proposal.rule in (Cause.ACTIVATION, Cause.RESIDENTS):
@@ -201,7 +201,7 @@ class Autoscaler:
             self._settings, scale, seen.fleet, seen.wall_ms, proposal.wanted, *ceilings, is_proven=is_proven
         )
 
-    def _increases(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
+    def _increases(self, scale: PoolScale, seen: ScalingInputs, demand: Demand) -> Iterator[_Proposal]:
         size, window_s = scale.desired, self._settings.window_s
         if demand.resident_size > size:
             yield _Proposal(demand.resident_size, Cause.RESIDENTS, "resident programs wait for memory")
@@ -231,7 +231,7 @@ class Autoscaler:
             if required > size * PRESCALE_FACTOR or is_unfinished:
                 yield _Proposal(required, Cause.PREDICTIVE, self._describe("forecast", seen.forecast or 0, size))
 
-    def _decreases(self, size: int, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
+    def _decreases(self, size: int, seen: ScalingInputs, demand: Demand) -> Iterator[_Proposal]:
         if demand.observed_s >= self._observation_s:
             staffed = demand.headroom.slots_for(demand.long_peak)
             if self._is_tracking:
@@ -244,7 +244,7 @@ class Autoscaler:
             if rule.change < 0:
                 yield _Proposal(max(1, size + rule.change), rule.name, _describe_rule(rule))
 
-    def _floors(self, scale: PoolScale, seen: Observation, demand: Demand, useless: set[str]) -> Iterator[Bound]:
+    def _floors(self, scale: PoolScale, seen: ScalingInputs, demand: Demand, useless: set[str]) -> Iterator[Bound]:
         """Yield the sizes below which a scale-in would soon be undone. The rules in `useless` are ignored."""
         needed = self._instances_for(max(demand.occupied, demand.peak))
         yield Bound(needed, Limit.DEMAND)
@@ -268,7 +268,7 @@ class Autoscaler:
         # The margin absorbs rounding errors in the running sums.
         return math.ceil(slots / (self._slots * self._settings.target_percent / 100) - 1e-9)
 
-    def _forecast_size(self, seen: Observation) -> int:
+    def _forecast_size(self, seen: ScalingInputs) -> int:
         # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
         return self._instances_for(round(seen.forecast or 0))
 
@@ -283,7 +283,7 @@ class Autoscaler:
         target = f", target {self._settings.target_percent:g}%" if self._is_tracking else ""
         return f"{kind} demand {abs(slots):.1f} of {size * self._slots:.0f} slots{target}"
 
-    def _inputs(self, seen: Observation, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
+    def _inputs(self, seen: ScalingInputs, demand: Demand | None, rule: str) -> tuple[tuple[str, float], ...]:
         names = RECORDED_METRICS + (self._conditions[rule].metrics if rule in self._conditions else ())
         inputs = {name: seen.metrics[name] for name in names if name in seen.metrics}
         inputs["ready_instances"] = seen.fleet.ready

@@ -18,7 +18,7 @@ from coordinator.core.serving import Master
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling import prediction
-from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
 from coordinator.features.scaling.autoscaling.limits import Fleet
 from coordinator.features.scaling.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
 from coordinator.features.scaling.autoscaling.model import Decision
@@ -118,7 +118,7 @@ class ScalingLeader:
         state, subject, clock = await self._state(), Subject("pool", pool), self._master.clock
         scale = POOL_SCALES.of(state).get(pool)
         status, fleet = self._fleets.get(state, pool)
-        seen = Observation(
+        seen = ScalingInputs(
             clock.monotonic(),
             clock.wall_ms(),
             self._monitor.values(subject),

@@ -44,7 +44,7 @@ class Limit(enum.StrEnum):
     CPU = "CPU load"
     FORECAST = "forecast"
     SETTLING = "waiting for the last increase to take effect"
-    NO_RELIEF = "more instances do not help"
+    NO_GAIN = "more instances do not help"
     HANGING = "hanging tasks"
     PROBE = "testing whether more instances help"
     BACKOFF = "replacement backoff"

@@ -12,7 +12,7 @@ from coordinator.core.serving import Master
 from coordinator.features.scaling.autoscaling.limits import Bound, Fleet, limit_scale_out
 from coordinator.features.scaling.autoscaling.machine import not_autoscaled, require_scale
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.relief import GROWTH_MIN, WORK_METRICS, Reading, has_helped
+from coordinator.features.scaling.autoscaling.scale_out_gain import GROWTH_MIN, WORK_METRICS, PoolSample, has_helped
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status
@@ -53,7 +53,7 @@ def plan_scale_out(
     inputs = {name: metrics.get(name, 0) for name in (*WORK_METRICS, symptom)} | {"ready_instances": fleet.ready}
     ceilings = [Bound(fleet.ready + 1, Limit.STARTING)]
     if _has_not_helped(scale, inputs, symptom):
-        ceilings.append(Bound(scale.desired, Limit.NO_RELIEF))
+        ceilings.append(Bound(scale.desired, Limit.NO_GAIN))
     size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, *ceilings)
     return Decision(
         now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, tuple(sorted(inputs.items()))
@@ -63,8 +63,8 @@ def plan_scale_out(
 def _has_not_helped(scale: PoolScale, inputs: Mapping[str, float], symptom: str) -> bool:
     """Return whether earlier scale-outs for this symptom failed to help, since the last scale-in or manual resize."""
 
-    def read(values: Mapping[str, float]) -> Reading:
-        return Reading.from_metrics(max(1, values["ready_instances"]), values, [(values[symptom], 0)])
+    def read(values: Mapping[str, float]) -> PoolSample:
+        return PoolSample.from_metrics(max(1, values["ready_instances"]), values, [(values[symptom], 0)])
 
     now = read(inputs)
     for each in reversed(scale.decisions):

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
-from coordinator.common.model.options import DAY_S, Check, Compare, Range, TableName
+from coordinator.common.model.options import DAY_S, Compare, Range, TableName, Validator
 from coordinator.features.monitoring.expression import check_expression
 from coordinator.features.scaling.autoscaling.model import Cause
 
@@ -20,7 +20,7 @@ class ScalingRule:
     """A threshold rule. It replaces the built-in rule of the same name, if there is one."""
 
     name: Annotated[str, TableName()]
-    when: Annotated[str, Check(_check_condition)]
+    when: Annotated[str, Validator(_check_condition)]
     """A condition on the pool's metrics, such as "wait_time > 2s"; see `clusterctl metrics list`."""
     for_s: Annotated[float, Range(0, DAY_S)] = 120.0
     """How long the condition must hold."""

@@ -1,4 +1,4 @@
-"""Track whether each rule's last scale-out raised throughput. relief.py defines trials, holds and probes."""
+"""Track whether each rule's last scale-out raised throughput. scale_out_gain.py defines trials, holds and probes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordinator.features.monitoring.expression import Expression, Window
 from coordinator.features.monitoring.registry import METRICS
 from coordinator.features.scaling.autoscaling.limits import Bound
 from coordinator.features.scaling.autoscaling.model import Cause, Decision, Limit, PoolScale
-from coordinator.features.scaling.autoscaling.relief import Reading, Trial
+from coordinator.features.scaling.autoscaling.scale_out_gain import PoolSample, Trial
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.windows import MeanWindow
 
@@ -22,7 +22,7 @@ CATCH_UP_WINDOWS = 2
 
 
 class Trials:
-    """One trial per threshold rule, and one shared by target tracking and the forecast. See relief.py."""
+    """One trial per threshold rule, and one shared by target tracking and the forecast. See scale_out_gain.py."""
 
     def __init__(self, settings: PoolScalingSettings, conditions: Mapping[str, Expression]) -> None:
         self._window_s = settings.window_s
@@ -41,7 +41,7 @@ class Trials:
         self._behind = MeanWindow(CATCH_UP_WINDOWS * self._window_s)
         self._tracked_s = 0.0
         self._has_caught_up = False
-        self._work = self._mean_work = Reading(0, 0, 0, 0)
+        self._work = self._mean_work = PoolSample(0, 0, 0, 0)
         self._revision: int | None = None
 
     def follow(self, scale: PoolScale, now_s: float) -> None:
@@ -58,7 +58,7 @@ class Trials:
         """Take a sample. `true_rules` are those whose condition holds."""
         self._grown_s = now_s if ready > self._ready else self._grown_s
         self._now_s, self._ready = now_s, ready
-        work = Reading.from_metrics(ready, metrics)
+        work = PoolSample.from_metrics(ready, metrics)
         self._work = work._replace(busy=self._busy.add(now_s, work.busy))
         self._mean_work = work._replace(busy=self._mean_busy.add(now_s, work.busy))
         arrivals_per_min = 60 * self._arrivals.add(now_s, metrics.get("request_rate", 0))
@@ -82,12 +82,12 @@ class Trials:
         """Return the ceiling for a rule's next increase, if any, and the reason if more instances would not help."""
         name = self._key(rule)
         if name in self._about_resources and demand < TASKS_PER_INSTANCE_MIN * self._ready:
-            return Bound(desired, Limit.NO_RELIEF), "the instances are mostly idle, so more would not change this"
+            return Bound(desired, Limit.NO_GAIN), "the instances are mostly idle, so more would not change this"
         if (trial := self._trials.get(name)) is None:
             return None, ""
         now, steady_s = self._reading(name), self._now_s - self._grown_s
         bound = trial.limit(self._now_s, now, desired, is_behind=self._is_behind, steady_s=steady_s)
-        return bound, trial.describe(now) if bound and bound.limit == Limit.NO_RELIEF else ""
+        return bound, trial.describe(now) if bound and bound.limit == Limit.NO_GAIN else ""
 
     @property
     def is_tracking_in_doubt(self) -> bool:
@@ -112,7 +112,7 @@ class Trials:
     def _key(self, rule: str) -> str:
         return rule if rule in self._conditions else Cause.TRACKING
 
-    def _reading(self, name: str) -> Reading:
+    def _reading(self, name: str) -> PoolSample:
         if name == Cause.TRACKING:
             return self._work._replace(size=max(1, self._work.busy))
         return self._mean_work._replace(sides=self._sides[name])
@@ -128,10 +128,10 @@ class Trials:
                 if each.after > each.before:
                     increases[name] = each
                     self._trials.pop(name, None)
-                elif each.limit == Limit.NO_RELIEF and (last := increases.get(name)):
+                elif each.limit == Limit.NO_GAIN and (last := increases.get(name)):
                     inputs, is_tracking = dict(last.inputs), name == Cause.TRACKING
                     size = max(1, inputs.get("busy_slots" if is_tracking else "ready_instances", 0))
-                    start = Reading.from_metrics(
+                    start = PoolSample.from_metrics(
                         size, inputs, () if is_tracking else self._conditions[name].sides(inputs)
                     )
                     self._trials[name] = Trial(start, self._window_s, is_tracking=is_tracking, size_max=last.after)

@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass
-class Call(Generic[T]):
+class ProvisionerCall(Generic[T]):
     """One call. `result` and `error` are valid once `is_done` is set."""
 
     function: Callable[[], T]
@@ -48,11 +48,11 @@ class Calls(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self.pending: dict[str, Call[T]] = {}
+        self.pending: dict[str, ProvisionerCall[T]] = {}
 
     def add(self, key: str, function: Callable[[], T]) -> None:
         """Queue a call unless one with this key is pending."""
-        self.pending.setdefault(key, Call(function))
+        self.pending.setdefault(key, ProvisionerCall(function))
 
     def cancel(self, key: str) -> None:
         """Drop a pending call unless it has begun."""
@@ -66,7 +66,7 @@ class Calls(Generic[T]):
                 call.started_s = now_s
                 threading.Thread(target=call.run, name="provisioner", daemon=True).start()
 
-    def collect(self) -> dict[str, Call[T]]:
+    def collect(self) -> dict[str, ProvisionerCall[T]]:
         """Remove and return the finished calls."""
         return {key: self.pending.pop(key) for key, call in list(self.pending.items()) if call.is_done}
 

@@ -12,7 +12,7 @@ from functools import partial
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
@@ -23,7 +23,7 @@ from coordinator.features.auth.enrolment.token import JoinToken
 from coordinator.features.scaling.provisioning.calls import Calls
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
 from coordinator.features.scaling.provisioning.model import Phase
-from coordinator.features.scaling.provisioning.planner import Observation, PoolPlanner
+from coordinator.features.scaling.provisioning.planner import PlannerInputs, PoolPlanner
 from coordinator.features.scaling.provisioning.provisioners.interface import (
     CALL_TIMEOUT_S,
     Provisioner,
@@ -131,7 +131,7 @@ class _PoolDriver:
                     node_id=name,
                     uses=1,
                     ttl_s=ttl_s,
-                    terms=WorkerTerms(pools=[self._scope.pool], gateway=True),
+                    constraints=WorkerConstraints(pools=[self._scope.pool], gateway=True),
                 )
             command = Command(update_instances=plan.update, cause=f"provisioning/{self._scope.pool}/{state.index}")
             await self._master.submit(command, "", None)
@@ -147,7 +147,7 @@ class _PoolDriver:
         for calls in (self._starts, self._stops, self._lists):
             calls.launch(now_s)
 
-    def _observe(self, state: State, now_s: float) -> Observation:
+    def _observe(self, state: State, now_s: float) -> PlannerInputs:
         for listing in self._lists.collect().values():
             self._listed, self._list_error, self._listed_at_s = listing.result, listing.error, listing.started_s or 0
         if self._lists.longest_s(now_s) > CALL_TIMEOUT_S:
@@ -160,7 +160,7 @@ class _PoolDriver:
             self._starts.cancel(name)
         stop_errors = (f"cannot stop {name}: {error}" for name, (_, error) in self._stopped.items() if error)
         error = self._list_error or next(stop_errors, "")
-        return Observation(self._master.heartbeat, self._listed, self._starts.pending, self._start_results, error)
+        return PlannerInputs(self._master.heartbeat, self._listed, self._starts.pending, self._start_results, error)
 
     def _start(self, instance_id: str, app: str, token: JoinToken) -> None:
         config = self._scope.config

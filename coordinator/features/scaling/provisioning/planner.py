@@ -47,7 +47,7 @@ SERVING = ("healthy", "degraded")
 
 
 @dataclass(frozen=True, slots=True)
-class Observation:
+class PlannerInputs:
     """What the leader knows beyond the replicated state."""
 
     heartbeat: Callable[[str], NodeMetrics | None]
@@ -82,7 +82,7 @@ class PoolPlanner:
     heartbeat_s: float = SessionSettings().for_worker(is_stateless=True).heartbeat_s
     idle_since_ms: dict[str, int] = field(default_factory=dict)
 
-    def plan(self, state: State, desired: int, seen: Observation, now_ms: int) -> Plan:
+    def plan(self, state: State, desired: int, seen: PlannerInputs, now_ms: int) -> Plan:
         """Return the next steps towards `desired` instances."""
         return _Round(self, state, desired, seen, now_ms).plan()
 
@@ -90,7 +90,7 @@ class PoolPlanner:
 class _Round:
     """A working copy of one pool's records."""
 
-    def __init__(self, planner: PoolPlanner, state: State, desired: int, seen: Observation, now_ms: int) -> None:
+    def __init__(self, planner: PoolPlanner, state: State, desired: int, seen: PlannerInputs, now_ms: int) -> None:
         self._planner = planner
         self._state = state
         self._seen = seen

@@ -18,7 +18,7 @@ INDIFFERENCE = 0.8
 """Dynamic weights within this ratio count as equal. Two more tasks on an idle instance lower its weight to 0.83."""
 
 
-class Request(NamedTuple):
+class RouteRequest(NamedTuple):
     """The task to route."""
 
     key: str
@@ -69,17 +69,17 @@ def unit_hash(text: str) -> float:
     return ((xxh3_64_intdigest(text.encode()) >> 12) + 0.5) / (1 << 52)
 
 
-def least_connections(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def least_connections(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose the instance with the fewest running tasks."""
     return min(candidates, key=lambda each: (each.running, each.last_pick))
 
 
-def round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def round_robin(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose the instance that has waited longest. Unlike an index, this stays fair when the candidates change."""
     return min(candidates, key=lambda each: each.last_pick)
 
 
-def weighted_round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def weighted_round_robin(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Interleave turns in proportion to capacity (smooth weighted round robin). Updates the credits."""
     total = sum(each.capacity for each in candidates)
     for each in candidates:
@@ -89,7 +89,7 @@ def weighted_round_robin(candidates: Sequence[Candidate], request: Request, rng:
     return chosen
 
 
-def consistent_hash(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def consistent_hash(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose by weighted rendezvous hashing, so that only the keys of an absent instance move."""
     # Slots are left out: they change while tasks wait for their children, which would move keys.
     return min(
@@ -97,19 +97,19 @@ def consistent_hash(candidates: Sequence[Candidate], request: Request, rng: Rand
     )
 
 
-def priority_queue(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def priority_queue(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Send urgent tasks to the fastest instance, and others to the one with the most free slots."""
     if request.priority <= URGENT_PRIORITY_MAX:
         return least_response_time(candidates, request, rng)
     return min(candidates, key=lambda each: (each.running - each.status.slots, each.last_pick))
 
 
-def random_with_retry(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def random_with_retry(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose uniformly. The pool has already removed the instance of a failed attempt."""
     return rng.choice(candidates)
 
 
-def least_response_time(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def least_response_time(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Minimize response time times load. An idle instance without a recent sample gets one trial task."""
 
     def score(each: Candidate) -> tuple[float, int]:
@@ -119,12 +119,12 @@ def least_response_time(candidates: Sequence[Candidate], request: Request, rng: 
     return min(candidates, key=score)
 
 
-def resource_based(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def resource_based(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Maximize free CPU and memory per task. Counting tasks spreads a burst that arrives between two samples."""
     return min(candidates, key=lambda each: (-each.headroom / (each.running + 1), each.last_pick))
 
 
-def dynamic_weighted(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def dynamic_weighted(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose at random, in proportion to the dynamic weights. Among equal shard workers, prefer the user's primary."""
     chosen = rng.choices(candidates, [each.dynamic_weight for each in candidates])[0]
     primary = next((each for each in candidates if each.id == request.primary), chosen)
@@ -133,12 +133,12 @@ def dynamic_weighted(candidates: Sequence[Candidate], request: Request, rng: Ran
     return primary if is_equal and primary.dynamic_weight >= INDIFFERENCE * chosen.dynamic_weight else chosen
 
 
-def power_of_two(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+def power_of_two(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
     """Choose the less utilized of two random instances."""
     return min(rng.sample(candidates, min(2, len(candidates))), key=lambda each: each.running / each.capacity)
 
 
-Algorithm = Callable[[Sequence[Candidate], Request, Random], Candidate]
+Algorithm = Callable[[Sequence[Candidate], RouteRequest, Random], Candidate]
 
 GREEDY: tuple[Algorithm, ...] = (least_connections, round_robin, priority_queue, least_response_time, resource_based)
 """These can choose an idle instance every time that it is a candidate."""

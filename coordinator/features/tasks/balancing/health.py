@@ -62,7 +62,7 @@ def layers(settings: HealthSettings) -> tuple[Layer, ...]:
 
 
 @dataclass(slots=True)
-class Check:
+class LayerHealth:
     """The state of one layer. It fails after consecutive failed probes and recovers after one success."""
 
     layer: Layer

@@ -24,13 +24,13 @@ from coordinator.features.tasks.balancing.algorithms import (
     GREEDY,
     Algorithm,
     Candidate,
-    Request,
+    RouteRequest,
     consistent_hash,
     unit_hash,
 )
 from coordinator.features.tasks.settings import PoolSettings
 
-__all__ = ["PoolBalancer", "Request"]
+__all__ = ["PoolBalancer", "RouteRequest"]
 
 SERVING = ("healthy", "degraded")
 SMOOTHING = 0.2
@@ -124,7 +124,7 @@ class PoolBalancer:
             instance.other_failures = failures(instance.id)
             self._eject_if_due(instance, now_s)
 
-    def pick(self, algorithm: str, free: Mapping[str, int], request: Request, now_s: float) -> str | None:
+    def pick(self, algorithm: str, free: Mapping[str, int], request: RouteRequest, now_s: float) -> str | None:
         """Choose an instance, or return None if none in `free` is routable.
 
         `free` maps the instances that have a slot for the task to their number of running tasks.
@@ -166,7 +166,7 @@ class PoolBalancer:
         self._warm_at_s = max(self._warm_at_s, since_s + self._settings.slow_start_s)
 
     def _apply_slow_start(
-        self, candidates: list[_Instance], choose: Algorithm, request: Request, now_s: float
+        self, candidates: list[_Instance], choose: Algorithm, request: RouteRequest, now_s: float
     ) -> list[_Instance]:
         """Randomly leave out recently started instances. The one furthest into its slow start always remains."""
         window_s = self._settings.slow_start_s

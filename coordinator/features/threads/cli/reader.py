@@ -1,4 +1,4 @@
-"""Show the thread of `clusterctl chat`: its end, its turns as they run, and what arrives between them."""
+"""Show the thread of `clusterctl chat`: its latest messages, its running turns, and new messages between turns."""
 
 from __future__ import annotations
 

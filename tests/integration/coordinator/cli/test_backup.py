@@ -17,7 +17,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.backup import INDEX_LEAP, Backup
-from coordinator.core.raft.storage.identity import Identity
+from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.cron.machine.tables import JOBS
 from tests.support.cluster import Cluster
@@ -170,7 +170,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     assert cli_main.run(["restore", str(file), "--config", config, "--all"]) == 0
     cluster.start(cluster.master_ids)
     cluster.wait_leader()
-    new_id = Identity(cluster.directory / "data" / "m1").cluster_id
+    new_id = DiskIdentity(cluster.directory / "data" / "m1").cluster_id
     assert new_id != old_id
     check_goes_on_from(backup, cluster.client(), new_id)
     check_old_master_is_refused(cluster, tmp_path / "old" / "m3", old_id)

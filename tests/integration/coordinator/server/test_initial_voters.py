@@ -12,7 +12,7 @@ from coordinator.common.model.errors import NoLeader
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.dev.local_cluster import make_config
-from coordinator.server.daemon import Master
+from coordinator.server.daemon import MasterDaemon
 from tests.support.waiting import WAIT_S
 
 
@@ -26,7 +26,7 @@ def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
     monkeypatch.setattr(VoterIdentity, "_can_bootstrap", can_bootstrap)
 
 
-async def role_becomes(master: Master, *roles: str) -> None:
+async def role_becomes(master: MasterDaemon, *roles: str) -> None:
     """Wait until the master has one of the roles."""
     async with asyncio.timeout(WAIT_S):
         while master._raft.status().role not in roles:  # noqa: ASYNC110 - no event says it
@@ -39,7 +39,7 @@ async def test_the_leader_admits_a_late_initial_member(tmp_path: Path, monkeypat
     made = make_config(masters=3, workers=0)
     plain_text = SecuritySettings(mode="plaintext")
     config = ClusterConfig(name=made.name, data_directory=str(tmp_path), masters=made.masters, security=plain_text)
-    masters = {id: Master(config, id) for id in ("m1", "m2", "m3")}
+    masters = {id: MasterDaemon(config, id) for id in ("m1", "m2", "m3")}
     try:
         for master in masters.values():
             await master.start()
@@ -62,7 +62,7 @@ async def test_a_new_cluster_reports_missing_masters(tmp_path: Path) -> None:
     made = make_config(masters=3, workers=0)
     plain_text = SecuritySettings(mode="plaintext")
     config = ClusterConfig(name=made.name, data_directory=str(tmp_path), masters=made.masters, security=plain_text)
-    masters = [Master(config, id) for id in ("m1", "m2")]
+    masters = [MasterDaemon(config, id) for id in ("m1", "m2")]
     try:
         for master in masters:
             await master.start()

@@ -18,8 +18,8 @@ from coordinator.common.config.settings import ClusterConfig, SecuritySettings
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.dev.local_cluster import make_config
-from coordinator.server.daemon import Master
-from coordinator.server.rpc.sessions import OUTGOING_MAX, Session
+from coordinator.server.daemon import MasterDaemon
+from coordinator.server.rpc.sessions import OUTGOING_MAX, SessionSender
 from tests.support.waiting import WAIT_S
 
 Stream = Any
@@ -34,9 +34,9 @@ def one_master(directory: Path) -> ClusterConfig:
 
 
 @asynccontextmanager
-async def running_master(config: ClusterConfig) -> AsyncIterator[Master]:
+async def running_master(config: ClusterConfig) -> AsyncIterator[MasterDaemon]:
     """Start the master and wait until it leads."""
-    running = Master(config, "m1")
+    running = MasterDaemon(config, "m1")
     await running.start()
     try:
         async with AsyncClusterClient([config.masters[0].grpc_address]) as client:
@@ -54,13 +54,13 @@ def config(tmp_path: Path) -> ClusterConfig:
 
 
 @pytest.fixture
-async def master(config: ClusterConfig) -> AsyncIterator[Master]:
+async def master(config: ClusterConfig) -> AsyncIterator[MasterDaemon]:
     async with running_master(config) as running:
         yield running
 
 
 @pytest.fixture
-async def stub(config: ClusterConfig, master: Master) -> AsyncIterator[Any]:
+async def stub(config: ClusterConfig, master: MasterDaemon) -> AsyncIterator[Any]:
     """Yield a SessionService stub connected to the master."""
     async with aio.insecure_channel(config.masters[0].grpc_address, options=channel_options()) as channel:
         yield session_pb2_grpc.SessionServiceStub(channel)
@@ -84,7 +84,7 @@ async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse]
                 return response
 
 
-async def test_stopping_master_redirects_its_workers(master: Master, stub: Any) -> None:
+async def test_stopping_master_redirects_its_workers(master: MasterDaemon, stub: Any) -> None:
     """A clean stop sends a Redirect and closes the stream normally, so that workers look for the next leader."""
     stream = stub.Open()
     await stream.write(hello())
@@ -100,7 +100,7 @@ async def test_worker_connecting_during_an_election_waits_for_the_leader(
     """The worker is welcomed as soon as the master leads, instead of being told to retry later."""
     monkeypatch.setattr("coordinator.server.leader.ELECTION_WAIT_S", WAIT_S)
     slow = replace(config.raft, election_timeout_s_min=2.0, election_timeout_s_max=3.0)
-    master = Master(replace(config, raft=slow), "m1")
+    master = MasterDaemon(replace(config, raft=slow), "m1")
     await master.start()
     try:
         async with aio.insecure_channel(config.masters[0].grpc_address, options=channel_options()) as channel:
@@ -114,7 +114,7 @@ async def test_worker_connecting_during_an_election_waits_for_the_leader(
         await master.stop()
 
 
-async def test_controller_exception_stops_the_master(master: Master, stub: Any, caplog: Any) -> None:
+async def test_controller_exception_stops_the_master(master: MasterDaemon, stub: Any, caplog: Any) -> None:
     """An exception in a controller is never swallowed. It makes the daemon exit with that exception."""
     control = master._driver.control
     assert control is not None
@@ -133,7 +133,7 @@ async def test_controller_exception_stops_the_master(master: Master, stub: Any, 
 
 async def test_session_is_closed_when_its_send_queue_overflows() -> None:
     """The outgoing queue is bounded, and the session ends when it overflows."""
-    session = Session(1, "w1")
+    session = SessionSender(1, "w1")
     message = session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=1))
     for _ in range(OUTGOING_MAX):
         session.put(message)
@@ -145,7 +145,7 @@ async def test_session_is_closed_when_its_send_queue_overflows() -> None:
 
 async def test_queued_assignments_are_coalesced() -> None:
     """Ten changes queued for a slow worker become one assignment, which is built when it is sent."""
-    session = Session(1, "w1")
+    session = SessionSender(1, "w1")
     sent: list[session_pb2.OpenResponse] = []
     built: list[str] = []
 

@@ -40,8 +40,8 @@ from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate, validate_step
 from coordinator.core.raft import interface
 from coordinator.core.raft.protocol.entry import NO_OP, stamp
-from coordinator.core.raft.storage.identity import Identity
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.identity import DiskIdentity
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
 from coordinator.core.raft.storage.snapshot import decode_file
 from coordinator.features.cron.machine.pause import OPEN
@@ -215,14 +215,14 @@ def test_master_starts_from_a_restored_directory(tmp_path: Path) -> None:
     snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
     assert snapshot.state == state
     assert snapshot.last[1:] == (state.index + 1, 1_000_007)
-    assert Identity(directory).cluster_id == state.cluster_id
-    journal = Journal(directory, "local/m1")
+    assert DiskIdentity(directory).cluster_id == state.cluster_id
+    journal = RaftLog(directory, "local/m1")
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (1_000_007, None)
     journal.align(snapshot.before, snapshot.last)
     assert len(journal) == 2
     journal.close()
     with pytest.raises(CorruptData, match="belongs to local/m1"):
-        Journal(directory, "local/m2")
+        RaftLog(directory, "local/m2")
 
 
 def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -262,7 +262,7 @@ def test_backup_from_disk_includes_entries_after_the_snapshot(tmp_path: Path) ->
     directory, file, state = tmp_path / "m1", tmp_path / "state.backup", some_state()
     restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
     snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
-    journal = Journal(directory, "local/m1")
+    journal = RaftLog(directory, "local/m1")
     journal.align(snapshot.before, snapshot.last)
     paused = settings_to_proto(replace(state.settings, cron_paused=True))
     pause = command_pb2.Command(change_settings=command_pb2.ChangeSettings(settings=paused))
@@ -294,40 +294,40 @@ def test_interrupted_restore_does_not_start(tmp_path: Path) -> None:
     )
     (tmp_path / "m1" / "snapshot").unlink()
     with pytest.raises(CorruptData, match="the log is missing"):
-        Journal(tmp_path / "m1", "local/m1")
+        RaftLog(tmp_path / "m1", "local/m1")
     with pytest.raises(Refused, match="has state"):
         require_empty(tmp_path / "m1")
 
 
 def test_an_identity_is_never_changed(tmp_path: Path) -> None:
     """A directory keeps its first cluster id across restarts, and rejects another id or a corrupt file."""
-    identity = Identity(tmp_path)
+    identity = DiskIdentity(tmp_path)
     identity.set_cluster_id("")
     assert identity.cluster_id == ""
     identity.set_cluster_id("c1")
     identity.set_cluster_id("c1")
-    assert Identity(tmp_path).cluster_id == "c1"
+    assert DiskIdentity(tmp_path).cluster_id == "c1"
     with pytest.raises(CorruptData, match="belongs to cluster c1, but its state to c2"):
         identity.set_cluster_id("c2")
     for content in (b"", b"{}", b'{"cluster_id": "c1", "crc32": 1}', b"[]", b"\xff"):
         (tmp_path / "identity.json").write_bytes(content)
         with pytest.raises(CorruptData, match=r"identity.json, offset 0"):
-            Identity(tmp_path)
+            DiskIdentity(tmp_path)
 
 
 def test_master_list_can_change_until_the_first_vote(tmp_path: Path) -> None:
     """The master list can change until the disk votes; a voter from an older version adopts the configured list."""
-    Identity(tmp_path).set_masters(["m1", "m2"])
-    identity = Identity(tmp_path)
+    DiskIdentity(tmp_path).set_masters(["m1", "m2"])
+    identity = DiskIdentity(tmp_path)
     identity.set_masters(["m3", "m1", "m2"])
     identity.become_voter()
-    assert Identity(tmp_path).masters == ["m1", "m2", "m3"]
+    assert DiskIdentity(tmp_path).masters == ["m1", "m2", "m3"]
     with pytest.raises(ConfigError):
-        Identity(tmp_path).set_masters(["m1", "m2"])
+        DiskIdentity(tmp_path).set_masters(["m1", "m2"])
     (tmp_path / "identity.json").unlink()
     (tmp_path / "vote.json").touch()
-    Identity(tmp_path).set_masters(["m1"])
-    assert Identity(tmp_path).masters == ["m1"]
+    DiskIdentity(tmp_path).set_masters(["m1"])
+    assert DiskIdentity(tmp_path).masters == ["m1"]
 
 
 class TestCommands:
@@ -381,7 +381,7 @@ class TestCommands:
         """The first restore prints the id that the others take; all get the same state; none is overwritten."""
         assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1"]) == 0
         said = capsys.readouterr().out
-        cluster_id = Identity(tmp_path / "data" / "m1").cluster_id
+        cluster_id = DiskIdentity(tmp_path / "data" / "m1").cluster_id
         assert f"--id m2 --id m3 --cluster-id {cluster_id}" in said
         assert f"worker-agent --accept-cluster {cluster_id}" in said
         arguments = ["restore", str(file), "--config", str(config), "--cluster-id", cluster_id]

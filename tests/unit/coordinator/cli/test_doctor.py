@@ -8,12 +8,12 @@ import pytest
 from coordinator import __version__
 from coordinator.api import records
 from coordinator.cli.doctor.checks import DAY_MS, evaluate
-from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
+from coordinator.cli.doctor.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.tls.certificates import Role
 from coordinator.features.tasks.summary import QueueSummary
 
 MASTERS = ("m1", "m2", "m3")
-WORKER = Daemon(
+WORKER = DaemonFacts(
     Role.WORKER,
     "w1",
     {"gRPC": "host:1", "HTTP": "host:2"},

@@ -2,7 +2,7 @@
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.runtime.loop_budget import LoopBudget
-from coordinator.server.rpc.sessions import Session
+from coordinator.server.rpc.sessions import SessionSender
 
 
 async def test_lease_grants_overtake_dispatches() -> None:
@@ -12,7 +12,7 @@ async def test_lease_grants_overtake_dispatches() -> None:
     async def write(message: session_pb2.OpenResponse) -> None:
         sent.append(message.WhichOneof("message"))
 
-    session = Session(1, "w1")
+    session = SessionSender(1, "w1")
     session.put(session_pb2.OpenResponse(launch_dispatch=session_pb2.LaunchDispatch()))
     session.put_assignment()
     session.put(session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant()))

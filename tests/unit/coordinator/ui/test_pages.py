@@ -31,14 +31,14 @@ from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
 from coordinator.ui.rendering import create_environment, split_problem
 from coordinator.ui.ring import SEGMENTS, owner_paths
-from coordinator.ui.routing import Page, View
+from coordinator.ui.routing import PageRoute, View
 from coordinator.ui.security import User
 from coordinator.ui.server import ACTIONS, PAGES
 
 TEMPLATES = create_environment()
 
 
-async def render(page: Page, cluster: AsyncClusterClient, cache: ReadCache) -> str:
+async def render(page: PageRoute, cluster: AsyncClusterClient, cache: ReadCache) -> str:
     user = User(Token("ann", "operator", b"", 0, 0, Scope(), b""), "")
     view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1", "index": "1"}, SystemClock().wall_ms())
     context = await page.load(view) | {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}

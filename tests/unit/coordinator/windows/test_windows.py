@@ -12,7 +12,7 @@ from coordinator.common.model.errors import ConfigError, Forbidden
 from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError, Scope, make_provisioner
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
-from coordinator.windows.broker.policy import Policy, Request, parse_policy
+from coordinator.windows.broker.policy import BrokerPolicy, Request, parse_policy
 from tools.dev.environment import ROOT
 
 GUIDE = (ROOT / "tools/docs/deploy/windows.md").read_bytes()
@@ -35,7 +35,7 @@ def test_requests_are_denied_by_default(call: Request) -> None:
     """The guide's policy allows each request, and an empty policy allows none."""
     POLICY.authorize(call)
     with pytest.raises(Forbidden):
-        Policy().authorize(call)
+        BrokerPolicy().authorize(call)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from coordinator.api.v1.quota_pb2 import (
     SettleQuota,
 )
 from coordinator.features.quotas.model import TOP_USERS_MAX
-from coordinator.features.quotas.policy import Policy, Rule, Subject
+from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent.quotas.account import DAY_MS, Account
 from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
 
@@ -30,7 +30,7 @@ class Driver:
     """Runs each call as one committed turn. Time starts at noon on 30 December."""
 
     def __init__(self, **scopes: dict[str, float]) -> None:
-        self.policy = Policy(Rule(Subject(scope), tuple(limits.items())) for scope, limits in scopes.items())
+        self.policy = QuotaRules(Rule(Subject(scope), tuple(limits.items())) for scope, limits in scopes.items())
         self.now_ms = int(datetime(2030, 12, 30, 12, tzinfo=UTC).timestamp()) * 1000
         self.rows: dict[str, bytes] = {}
         self._ids = count()

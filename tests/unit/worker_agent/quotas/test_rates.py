@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import QuotaExceeded, Unreachable
-from coordinator.features.quotas.policy import Policy
+from coordinator.features.quotas.policy import QuotaRules
 from worker_agent.quotas.buckets import Buckets
 from worker_agent.quotas.rates import UserRates
 from worker_agent.tasks.executor.pause import EXTENSION_S_MAX, TimeLimit
@@ -16,7 +16,7 @@ from worker_agent.tasks.executor.pause import EXTENSION_S_MAX, TimeLimit
 def test_use_beyond_the_burst_waits_in_order() -> None:
     """20 Mbps is 2.5 MB/s, and idle time earns no more than the burst of 25 MB."""
     buckets = Buckets()
-    buckets.set_rates(Policy().rates_per_s("ann"), 1)
+    buckets.set_rates(QuotaRules().rates_per_s("ann"), 1)
     buckets.add({"network_mb": 30}, 1000)
     place = buckets.added["network_mb"]
     buckets.add({"network_mb": 10}, 1001)
@@ -27,7 +27,7 @@ def test_use_beyond_the_burst_waits_in_order() -> None:
 async def test_the_worker_reports_whole_units() -> None:
     """Small use sends nothing, and a report that fails is part of the next."""
     router = Mock(reserve=AsyncMock(side_effect=[Unreachable("down"), Mock(reservation_id="r")]))
-    rates = UserRates(Mock(router=router, policy_cache=Mock(latest=Policy)), "w1", Mock(monotonic=lambda: 1))
+    rates = UserRates(Mock(router=router, policy_cache=Mock(latest=QuotaRules)), "w1", Mock(monotonic=lambda: 1))
     for reports, amount in enumerate((0.5, 200, 200)):
         rates.admit("ann")
         rates.add("ann", {"disk_mb": amount}, b"grant")

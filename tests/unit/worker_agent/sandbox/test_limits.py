@@ -8,11 +8,11 @@ import pytest
 
 from coordinator.common.model.hosts import HostRule
 from worker_agent.sandbox.disk import DiskLimit
-from worker_agent.sandbox.policy import Policy
+from worker_agent.sandbox.policy import EgressPolicy
 
 
 def test_a_block_reaches_only_its_listed_hosts() -> None:
-    policy = Policy((), only=map(HostRule.parse, ["pypi.org", "*.github.com:443", "8.8.8.0/24"]))
+    policy = EgressPolicy((), only=map(HostRule.parse, ["pypi.org", "*.github.com:443", "8.8.8.0/24"]))
     listed = [("pypi.org", 80), ("api.github.com", 443), ("a.b.github.com", 443), ("8.8.8.8", 53)]
     others = [
         ("a.pypi.org", 80),

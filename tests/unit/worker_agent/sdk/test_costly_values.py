@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.features.tasks import pacing
-from coordinator.features.tasks.pacing import OverBudget, Pace
+from coordinator.features.tasks import json_budget
+from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent import App, Context
 from worker_agent.errors import NeedsOwnProcess, Suspended
 from worker_agent.handler.runner import Runner
@@ -126,7 +126,7 @@ async def test_the_other_tasks_of_a_batch_stay(moved: list[str]) -> None:
 
 @pytest.mark.parametrize("item", ["0", "[]", '""', '"\\""', '"\\\\"', "{}", "1" * 1000], ids=lambda item: item[:4])
 def test_no_kind_of_item_escapes_the_count_of_a_long_text(item: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "SHORT_CHARS_MAX", 0)
+    monkeypatch.setattr(json_budget, "SHORT_CHARS_MAX", 0)
     json.loads(text := f"[{','.join([item] * 2_000)}]")
     with pytest.raises(OverBudget):
-        Pace(1_000).spend_on_text(text)
+        JsonBudget(1_000).spend_on_text(text)

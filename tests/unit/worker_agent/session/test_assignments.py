@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model.errors import CorruptData
 from worker_agent.data.replication.interface import ReplicaRole, ShardView
-from worker_agent.session.assignments import AssignmentTracker, Outcome, Persist, Stored, decode, encode
+from worker_agent.session.assignments import ApplyResult, AssignmentTracker, Persist, Stored, decode, encode
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 IN_SYNC = session_pb2.REPLICA_ROLE_IN_SYNC
@@ -38,7 +38,7 @@ class Worker:
         self.hosting.validate()
         return write
 
-    def written(self, write: Persist | None) -> Outcome:
+    def written(self, write: Persist | None) -> ApplyResult:
         """The write is done."""
         assert write is not None
         self.disk = write.content

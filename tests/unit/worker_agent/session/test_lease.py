@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic
 from tests.unit.worker_agent.session.test_machine import LEASE_ENDED, LEASE_S, Driver, order
-from worker_agent.session.interface import AbortRuns, Action, Launch, StopLaunch, StreamOpened
+from worker_agent.session.interface import AbortRuns, Action, RunLaunch, StopLaunch, StreamOpened
 from worker_agent.session.machine import SessionLease
 
 
@@ -37,7 +37,7 @@ def test_paused_worker_handles_lease_expiry_first() -> None:
     # The order waits: a lease that is earned now lets it run.
     sent = driver.wait(0.0)
     assert LEASE_ENDED not in sent
-    assert driver.grant(2) == (Launch(order("loop_01")),)
+    assert driver.grant(2) == (RunLaunch(order("loop_01")),)
 
 
 def test_every_lease_ends_once() -> None:
@@ -73,5 +73,5 @@ def test_a_stop_needs_no_lease() -> None:
     stop = session_pb2.LaunchStop(token=session_pb2.LaunchToken(job_id="loop_01", attempt=1), reason="by hand")
     assert driver.say(launch_dispatch=order("loop_01")) == ()
     assert driver.say(launch_stop=stop) == (StopLaunch(stop),)
-    assert driver.grant(1) == (Launch(order("loop_01")),)
+    assert driver.grant(1) == (RunLaunch(order("loop_01")),)
     assert driver.say(launch_stop=stop) == (StopLaunch(stop),)

@@ -22,11 +22,11 @@ from worker_agent.session.interface import (
     End,
     Event,
     FindMasters,
-    Launch,
     MastersFound,
     Phase,
     Received,
     ReportsReady,
+    RunLaunch,
     Send,
     SendHeartbeat,
     SessionTimeouts,
@@ -473,8 +473,8 @@ def test_dispatches_wait_for_a_lease(driver: Driver) -> None:
     """An order that comes before the first grant runs with the grant; later ones run at once."""
     driver.open()
     assert driver.say(launch_dispatch=order("loop_01")) == ()
-    assert driver.grant(1) == (Launch(order("loop_01")),)
-    assert driver.say(launch_dispatch=order("loop_02")) == (Launch(order("loop_02")),)
+    assert driver.grant(1) == (RunLaunch(order("loop_01")),)
+    assert driver.say(launch_dispatch=order("loop_02")) == (RunLaunch(order("loop_02")),)
 
 
 def test_dispatch_buffered_during_a_long_pause_is_dropped(driver: Driver) -> None:
@@ -622,7 +622,7 @@ def test_invariants_hold_under_random_events(steps: list[tuple[str, object]]) ->
                 last_sent_at = driver.now
             if isinstance(action, Apply):
                 generations.append(action.assignment.generation)
-            if isinstance(action, Launch):
+            if isinstance(action, RunLaunch):
                 assert driver.session.has_lease(driver.now)
         assert driver.session.lease_until <= last_sent_at + LEASE_S
         assert driver.step.next_wake is not None

@@ -88,7 +88,7 @@ def ui_messages(thread: Thread, events: Sequence[ThreadEvent]) -> list[Json]:
     messages: list[Json] = []
     for turn, own in turns.items():
         messages += [_user_message(thread.id, each) for each in own if each.type == "user"]
-        if (reply := Reply(turn)).render(own):
+        if (reply := ReplyRenderer(turn)).render(own):
             messages.append(reply.message)
     return messages
 
@@ -102,7 +102,7 @@ def _user_message(thread: str, event: ThreadEvent) -> Json:
     return {"id": event.id, "role": "user", "parts": parts + [{"type": "text", "text": event.text}] * bool(event.text)}
 
 
-class Reply:
+class ReplyRenderer:
     """Renders one turn from its beginning. The chunks leave out what a client that continues the message has."""
 
     def __init__(self, turn: str, shown: Sequence[_Part] = ()) -> None:

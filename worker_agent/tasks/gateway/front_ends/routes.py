@@ -73,21 +73,21 @@ class FrontEndRoutes:
             if is_repeated or not any(each.approval for each in subject.parts):
                 raise InvalidRequest("send a user's message or answer an approval; tools cannot run in the client")
             await run.answer(body.answers())
-            return await self._reply(request, run, ai_sdk.Reply(subject.id, subject.parts))
+            return await self._reply(request, run, ai_sdk.ReplyRenderer(subject.id, subject.parts))
         stored = run.find(message := subject.posted())
         # Front ends also regenerate after a lost request or connection, which is harmless.
         if stored and is_repeated and all(each.id != stored.turn for each in run.page.thread.turns):
             raise Refused(RefusalReason.PRECONDITION, "a reply cannot be regenerated; send a new message")
         await run.answer(body.answers())
         stored = stored or await _post(request, token, run, message)
-        return await self._reply(request, run, ai_sdk.Reply(stored.turn))
+        return await self._reply(request, run, ai_sdk.ReplyRenderer(stored.turn))
 
     async def _resume(self, request: web.Request) -> web.StreamResponse:
         run = await self._load(request, 1)
         if not (turns := [each for each in run.page.thread.turns if not each.taker]):
             return web.Response(status=204)
         turn = next((each for each in turns if not each.needs_answer), turns[-1])
-        return await self._reply(request, run, ai_sdk.Reply(turn.id))
+        return await self._reply(request, run, ai_sdk.ReplyRenderer(turn.id))
 
     async def _messages(self, request: web.Request) -> web.Response:
         run = await self._load(request, HISTORY_EVENTS)
@@ -98,7 +98,7 @@ class FrontEndRoutes:
         await (run := Run(calls, request.match_info["id"])).load(limit)
         return run
 
-    async def _reply(self, request: web.Request, run: Run, reply: ai_sdk.Reply) -> web.StreamResponse:
+    async def _reply(self, request: web.Request, run: Run, reply: ai_sdk.ReplyRenderer) -> web.StreamResponse:
         chunks = _ai_sdk_chunks(run, reply, await run.start_of(reply.turn))
         return await self._stream(request, chunks, ai_sdk.error_chunk, ai_sdk.HEADERS, b"data: [DONE]\n\n")
 
@@ -161,7 +161,7 @@ async def _ag_ui_events(run: Run, renderer: ag_ui.Renderer, position: int) -> Ba
     yield renderer.finish(run.approvals(), run.end())
 
 
-async def _ai_sdk_chunks(run: Run, reply: ai_sdk.Reply, position: int) -> Batches:
+async def _ai_sdk_chunks(run: Run, reply: ai_sdk.ReplyRenderer, position: int) -> Batches:
     while True:
         run.turns = {reply.turn}
         async with aclosing(run.follow(position)) as updates:
@@ -169,7 +169,7 @@ async def _ai_sdk_chunks(run: Run, reply: ai_sdk.Reply, position: int) -> Batche
                 yield reply.render(events)
         if (replier := run.replier(reply.turn)) == reply.turn:
             break
-        reply, position = ai_sdk.Reply(replier), await run.start_of(replier)
+        reply, position = ai_sdk.ReplyRenderer(replier), await run.start_of(replier)
     yield reply.finish(None if run.approvals() else run.end())
 
 

@@ -20,7 +20,7 @@ from coordinator.common.tls.audit import KINDS
 from coordinator.common.tls.authorization import allowed_roles
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
-from coordinator.common.tls.policy import Policy, is_trusted, parse_peer
+from coordinator.common.tls.policy import AccessRules, is_trusted, parse_peer
 from coordinator.features.auth.access.client import AccessClient
 from coordinator.features.auth.access.rotation import Rotation, wait_for_daemons
 
@@ -58,7 +58,7 @@ def revoke(session: Session, role: str, identifier: str) -> None:
     if (own.role.value, own.id) == (role, identifier):
         pending = ["any daemon (you revoked your own certificate)"]
     else:
-        revoked_ms = Policy(to_proto(client.policy())).revoked_ms
+        revoked_ms = AccessRules(to_proto(client.policy())).revoked_ms
         skipped = (identifier,) if Role(role) in certificates.DAEMON_ROLES else ()
         pending = wait_for_daemons(client, lambda each: each.revoked_unix_ms >= revoked_ms, CONFIRM_TIMEOUT_S, skipped)
     lines = [f"warning: not confirmed by {each}" for each in pending] or ["All daemons refuse them."]

@@ -12,8 +12,8 @@ from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
 from coordinator.common.console.times import parse_duration_s
-from coordinator.common.tls.terms import allows_gateway
-from coordinator.features.auth.enrolment.cli.options import terms_options
+from coordinator.common.tls.constraints import allows_gateway
+from coordinator.features.auth.enrolment.cli.options import constraints_options
 from coordinator.features.auth.enrolment.client import JoinTokensClient
 from coordinator.features.auth.enrolment.token import DEFAULT_TTL_S
 
@@ -37,9 +37,9 @@ def join_tokens() -> None:
 @click.option("--id", "node_id", default="", metavar="NODE", help="Admit only this worker (default: any unused id).")
 @click.option("--uses", type=click.IntRange(1, 100_000), default=1, show_default=True, help="Workers to admit.")
 @click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_TTL_S / 60:g}m", show_default=True, help="Lifetime.")
-@terms_options
+@constraints_options
 @pass_session
-def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any) -> None:
+def create(session: Session, /, node_id: str, uses: int, ttl: str, **constraints: Any) -> None:
     """Create a join token and print it.
 
     The token fixes the role, pools, labels, weight and zone. What you leave out comes from the masters' configuration.
@@ -54,12 +54,12 @@ def create(session: Session, /, node_id: str, uses: int, ttl: str, **terms: Any)
     ttl_s = parse_duration_s(ttl)
     if ttl_s is None:
         raise click.BadParameter(f'{ttl!r} is not a duration; use "90s", "15m" or "2h"', param_hint="--ttl")
-    token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s, **terms)
+    token, addresses = session.client(JoinTokensClient).create(node_id=node_id, uses=uses, ttl_s=ttl_s, **constraints)
     session.show({"id": token.id, "token": token.encode(), "join": addresses, "ttl_s": ttl_s}, token.encode)
     if session.output == "table":
         command = f"worker-agent --id {node_id or 'NODE'} --join {addresses} --token TOKEN"
-        role = "a shard worker" if terms["role"] == "worker" else "a stateless instance (see --role)"
-        if terms["role"] == "master":
+        role = "a shard worker" if constraints["role"] == "worker" else "a stateless instance (see --role)"
+        if constraints["role"] == "master":
             command, role = f"clusterctl serve --join {addresses} --token TOKEN", "a master and its worker"
         echo(f"Token {token.id} admits {role} and expires in {duration(ttl_s)}.", err=True)
         echo(join_lines("On the new machine, run:", f"  {command}"), err=True)
@@ -79,9 +79,9 @@ def list_tokens(session: Session) -> None:
         [
             token.id,
             token.node_id or "any",
-            "master" if token.admits_master else "worker" if token.terms.holds_shards else "instance",
-            ",".join(token.terms.pools) or "any",
-            "yes" if allows_gateway(to_proto(token.terms)) else "no",
+            "master" if token.admits_master else "worker" if token.constraints.holds_shards else "instance",
+            ",".join(token.constraints.pools) or "any",
+            "yes" if allows_gateway(to_proto(token.constraints)) else "no",
             str(token.uses_left),
             ahead(token.expires_unix_ms, now_unix_ms()),
         ]

@@ -1,4 +1,4 @@
-"""The options that fix a worker's terms, for `nodes tokens create` and `certs issue`."""
+"""The options that fix a worker's constraints, for `nodes tokens create` and `certs issue`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def _parse_labels(context: click.Context, parameter: click.Parameter, values: tu
     return dict(value.split("=", 1) for value in values)
 
 
-def terms_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add options that are named like the fields of WorkerTerms."""
+def constraints_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add options that are named like the fields of WorkerConstraints."""
     for option in (
         click.option("--gateway", is_flag=True, help="Let an instance serve HTTP, and so see its callers' tokens."),
         click.option("--dedicated", is_flag=True, help="The worker runs only P0 tasks."),

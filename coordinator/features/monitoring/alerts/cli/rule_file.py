@@ -14,7 +14,7 @@ from coordinator.common.config.toml import KeyPath
 from coordinator.common.console.documents import load_document
 from coordinator.common.console.times import parse_duration_s
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.options import Check
+from coordinator.common.model.options import Validator
 from coordinator.features.monitoring.alerts.rules import DURATION_S_MAX, find_problems
 
 
@@ -28,7 +28,7 @@ class _Entry:
 
     name: str
     condition: str
-    duration: Annotated[str, Check(_check_duration)] = "0s"
+    duration: Annotated[str, Validator(_check_duration)] = "0s"
     severity: str = "warning"
     channels: tuple[str, ...] = field(default=(), repr=False)  # Errors must not repeat a misplaced URL.
     scope: str = ""

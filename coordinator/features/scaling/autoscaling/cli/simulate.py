@@ -18,7 +18,7 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
 from coordinator.features.scaling.autoscaling.replay.simulation import (
     BAND_PERCENT,
-    Outcome,
+    PolicyScore,
     Workload,
     missing_metrics,
     replay,
@@ -155,7 +155,7 @@ def _choose_settings(
     return replace(settings, instances_min=low, instances_max=high, target_percent=target or settings.target_percent)
 
 
-def _format_outcomes(outcomes: Mapping[str, Outcome], sla_s: float) -> str:
+def _format_outcomes(outcomes: Mapping[str, PolicyScore], sla_s: float) -> str:
     columns = [Column("POLICY"), *(Column(title, right=True) for title, _ in FIELDS.values())]
     rows = [
         [name, *(format(getattr(outcome, field), style) for field, (_, style) in FIELDS.items())]

@@ -8,14 +8,14 @@ from pathlib import Path
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.replay.simulation import BAND_PERCENT, Outcome
+from coordinator.features.scaling.autoscaling.replay.simulation import BAND_PERCENT, PolicyScore
 from coordinator.features.scaling.autoscaling.replay.trace import Trace
 
 with requires_extra("plot", "--plot"):
     from matplotlib.figure import Figure
 
 
-def draw(path: Path, title: str, trace: Trace, slots: int, outcomes: Mapping[str, Outcome]) -> None:
+def draw(path: Path, title: str, trace: Trace, slots: int, outcomes: Mapping[str, PolicyScore]) -> None:
     """Write a chart of each policy's size, utilization and backlog. Raises InvalidRequest if the write fails."""
     units = (("days", DAY_S), ("hours", 3_600))
     unit, unit_s = next((each for each in units if trace.duration_s > 3 * each[1]), ("minutes", 60))

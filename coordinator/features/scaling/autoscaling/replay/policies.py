@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Protocol
 
 from coordinator.features.monitoring.expression import WINDOW_S_MAX
-from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.features.scaling.autoscaling.autoscaler import Autoscaler, ScalingInputs
 from coordinator.features.scaling.autoscaling.model import PoolScale
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.windows import MeanWindow, PeakWindow
@@ -17,10 +17,10 @@ from coordinator.features.scaling.autoscaling.windows import MeanWindow, PeakWin
 POLICIES = ("tracking", "rules", "hpa")
 
 
-class Policy(Protocol):
+class ScalingPolicy(Protocol):
     """Chooses a pool's size. An object serves one replay."""
 
-    def size(self, current: int, seen: Observation) -> int:
+    def size(self, current: int, seen: ScalingInputs) -> int:
         """Return the desired number of instances."""
         ...
 
@@ -31,10 +31,10 @@ class AutoscalerPolicy:
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._autoscaler = Autoscaler(settings)
         self._scale: PoolScale | None = None
-        self._recent: deque[Observation] = deque()
+        self._recent: deque[ScalingInputs] = deque()
         """The observations that a rule's window can cover, newest first."""
 
-    def size(self, current: int, seen: Observation) -> int:
+    def size(self, current: int, seen: ScalingInputs) -> int:
         self._recent.appendleft(seen)
         while self._recent[-1].now_s <= seen.now_s - WINDOW_S_MAX:
             self._recent.pop()
@@ -68,7 +68,7 @@ class HpaPolicy:
         self._recommendations = PeakWindow(self.STABILIZATION_S)
         self._due_s = -math.inf
 
-    def size(self, current: int, seen: Observation) -> int:
+    def size(self, current: int, seen: ScalingInputs) -> int:
         if "busy_slots" not in seen.metrics:
             return current
         busy = self._busy.add(seen.now_s, seen.metrics["busy_slots"])
@@ -85,7 +85,7 @@ class HpaPolicy:
         return max(1, settings.instances_min, min(settings.instances_max, size))
 
 
-def make_policy(name: str, settings: PoolScalingSettings) -> Policy:
+def make_policy(name: str, settings: PoolScalingSettings) -> ScalingPolicy:
     """Create one of POLICIES."""
     if name == "hpa":
         return HpaPolicy(settings)

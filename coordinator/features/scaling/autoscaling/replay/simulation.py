@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.features.monitoring.expression import parse
-from coordinator.features.scaling.autoscaling.autoscaler import Observation
+from coordinator.features.scaling.autoscaling.autoscaler import ScalingInputs
 from coordinator.features.scaling.autoscaling.limits import Fleet
-from coordinator.features.scaling.autoscaling.replay.policies import Policy
+from coordinator.features.scaling.autoscaling.replay.policies import ScalingPolicy
 from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings, ScalingRule
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
@@ -52,7 +52,7 @@ class Point(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class PolicyScore:
     """How one policy performed."""
 
     instance_hours: float
@@ -70,11 +70,11 @@ class Outcome:
 
 def replay(
     trace: Trace,
-    policy: Policy,
+    policy: ScalingPolicy,
     settings: PoolScalingSettings,
     workload: Workload,
     forecasts: Sequence[float | None] = (),
-) -> Outcome:
+) -> PolicyScore:
     """Run a policy over a trace, starting at the right size for its first value.
 
     Args:
@@ -119,7 +119,7 @@ def replay(
         metrics = _metrics(workload, ready, load, busy, backlog) if has_data else {}
         fleet = Fleet(ready, slots_each=workload.slots, startup_s=workload.startup_s)
         forecast = forecasts[index] if forecasts else None
-        wanted = policy.size(size, Observation(now_s, _EPOCH_MS + round(now_s * 1_000), metrics, fleet, forecast))
+        wanted = policy.size(size, ScalingInputs(now_s, _EPOCH_MS + round(now_s * 1_000), metrics, fleet, forecast))
         if wanted != size:
             starting.extend([now_s + workload.startup_s] * (wanted - size))
             for _ in range(min(len(starting), size - wanted)):
@@ -127,7 +127,7 @@ def replay(
             size, largest, changes = wanted, max(largest, wanted), changes + 1
     backlog_max = max(point.backlog for point in points)
     shares = in_band / steps, overloaded / steps, _sla_share(arrived, started, workload.sla_s / step_s)
-    return Outcome(paid * step_s / 3_600, *shares, backlog_max, largest, changes, points)
+    return PolicyScore(paid * step_s / 3_600, *shares, backlog_max, largest, changes, points)
 
 
 def _sla_share(arrived: Sequence[float], started: Sequence[float], sla_steps: float) -> float:

@@ -23,8 +23,8 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.rpc import workers
 from coordinator.common.rpc.loop_thread import LoopThread
-from coordinator.common.rpc.outbox import PART_BYTES, UNREAD_MAX, Outbox
 from coordinator.common.rpc.retry import may_retry
+from coordinator.common.rpc.send_window import PART_BYTES, UNREAD_MAX, SendWindow
 from coordinator.common.rpc.state.pipeline import OPERATION_BYTES_MAX, Pipeline
 from coordinator.common.rpc.workers import WorkerLinks
 from tests.support.dials import refusing_server
@@ -89,7 +89,7 @@ async def test_operations_are_batched_while_the_worker_is_slow(monkeypatch: pyte
         shard.apply_next()
         await asyncio.gather(*answers)
         assert client._stream is not None
-        assert client._stream._outbox._sent_part <= 2 + UNREAD_MAX
+        assert client._stream._outgoing._sent_part <= 2 + UNREAD_MAX
 
 
 async def test_unanswered_messages_do_not_block_the_next_one() -> None:
@@ -106,20 +106,20 @@ async def test_unanswered_messages_do_not_block_the_next_one() -> None:
         await asyncio.gather(*writes)
 
 
-async def test_outbox_waits_for_acks_but_sends_its_own_immediately() -> None:
+async def test_window_waits_for_acks_but_sends_its_own_immediately() -> None:
     """While the window is full, parts wait but acks are still sent."""
-    outbox: Outbox[state_pb2.Item] = Outbox()
+    window: SendWindow[state_pb2.Item] = SendWindow()
     item = state_pb2.Item(key="a")
     for _ in range(UNREAD_MAX):
-        outbox.put(item)
-        assert await outbox.take() == [item]
-        outbox.number_part()
-    outbox.put(item)
-    outbox.note_read(UNREAD_MAX)
-    assert (await outbox.take(), outbox.take_ack()) == ([], UNREAD_MAX)
-    outbox.put(item)
-    outbox.record_ack(1)
-    assert await outbox.take() == [item, item]
+        window.put(item)
+        assert await window.take() == [item]
+        window.number_part()
+    window.put(item)
+    window.note_read(UNREAD_MAX)
+    assert (await window.take(), window.take_ack()) == ([], UNREAD_MAX)
+    window.put(item)
+    window.record_ack(1)
+    assert await window.take() == [item, item]
 
 
 async def test_write_is_retried_when_its_shard_serves_again() -> None:
@@ -382,19 +382,19 @@ async def test_worker_limits_concurrent_operations(monkeypatch: pytest.MonkeyPat
 
 async def test_queued_messages_are_batched_up_to_the_part_size() -> None:
     """Queued items are batched up to the part size, a larger item goes alone, and `end` stops sending."""
-    outbox: Outbox[state_pb2.Item] = Outbox()
+    window: SendWindow[state_pb2.Item] = SendWindow()
     small = state_pb2.Item(key="a", value=b"x")
     large = state_pb2.Item(key="b", value=bytes(PART_BYTES))
     for item in (small, small, large, small):
-        outbox.put(item)
-    assert outbox.bytes == 3 * small.ByteSize() + large.ByteSize()
-    assert [await outbox.take() for _ in range(3)] == [[small, small], [large], [small]]
-    assert outbox.bytes == 0
-    outbox.put(small)
-    outbox.end()
-    outbox.put(large)
-    assert await outbox.take() is None
-    assert outbox.rest() == [small]
+        window.put(item)
+    assert window.bytes == 3 * small.ByteSize() + large.ByteSize()
+    assert [await window.take() for _ in range(3)] == [[small, small], [large], [small]]
+    assert window.bytes == 0
+    window.put(small)
+    window.end()
+    window.put(large)
+    assert await window.take() is None
+    assert window.rest() == [small]
 
 
 async def test_streaming_connection_has_no_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc import shard_map, table_cache
 from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.rpc.masters import Masters
-from coordinator.common.rpc.shard_map import ShardMap
+from coordinator.common.rpc.shard_map import ShardMapCache
 from tests.support.fakes.masters import ScriptedMaster, always, masters
 
 TIMEOUT_S = 30.0
@@ -23,10 +23,10 @@ def listing(generation: int) -> cluster_pb2.ListShardsResponse:
 
 
 @asynccontextmanager
-async def fetched_map() -> AsyncIterator[tuple[ShardMap, Masters, ScriptedMaster]]:
+async def fetched_map() -> AsyncIterator[tuple[ShardMapCache, Masters, ScriptedMaster]]:
     async with masters(always(listing(5))) as [master]:
         connections = Masters([master.address], timeout_s=TIMEOUT_S)
-        cache = ShardMap(connections)
+        cache = ShardMapCache(connections)
         try:
             assert (await cache.table(TIMEOUT_S)).locate("ann").address == "w1:1"
             yield cache, connections, master

@@ -24,7 +24,7 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, OutcomeUn
 from coordinator.common.model.keys import CACHE_PREFIX, JOURNAL_PREFIX
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load, open_channel
-from coordinator.common.tls.policy import Policy
+from coordinator.common.tls.policy import AccessRules
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.auth.access.guard import POLICY_FILE
 from coordinator.features.auth.enrolment.join import join_cluster
@@ -187,7 +187,9 @@ def test_a_removed_worker_is_locked_out(cluster: LocalCluster, tmp_path: Path) -
     wait_until(lambda: client.nodes.remove("w2") is None, "w2 is removed")
     master, saved = address_of(cluster, "m1"), cluster.directory / "data" / "w1" / POLICY_FILE
     wait_until(lambda: "revoked" in error_of(master, removed, "SessionService/Open"), "no session")
-    wait_until(lambda: Policy(AccessPolicy.FromString(saved.read_bytes())).is_revoked(removed.loaded.leaf), "saved")
+    wait_until(
+        lambda: AccessRules(AccessPolicy.FromString(saved.read_bytes())).is_revoked(removed.loaded.leaf), "saved"
+    )
     assert "was revoked" in write_error(cluster, removed)
 
     cluster.kill("w1")

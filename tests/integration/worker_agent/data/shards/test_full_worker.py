@@ -13,7 +13,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.core.control.shards.stalls import AVOID_S
+from coordinator.core.control.shards.failed_copies import AVOID_S
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.small_disk import fill, small_disk

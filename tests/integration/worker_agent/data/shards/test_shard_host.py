@@ -37,8 +37,8 @@ from worker_agent.data.shards.context import CopyRate, ShardContext
 from worker_agent.data.shards.host import Shards
 from worker_agent.data.shards.integrity import ScrubStats
 from worker_agent.data.shards.opening import find_store
-from worker_agent.data.shards.shard import Shard
-from worker_agent.data.state.interface import Endpoint
+from worker_agent.data.shards.shard import LocalShard
+from worker_agent.data.state.interface import NodeAddress
 from worker_agent.data.storage import queue as store_queue
 from worker_agent.data.storage.commit_log import CommitLog
 from worker_agent.data.storage.database import SyncFailed
@@ -56,7 +56,7 @@ class RecordedShard:
     """A shard and everything it has reported or sent."""
 
     path: Path
-    shard: Shard
+    shard: LocalShard
     serving: list[bool] = field(default_factory=list)
     reports: list[session_pb2.ReplicaReport] = field(default_factory=list)
     sent: list[replication_pb2.ShardMessage] = field(default_factory=list)
@@ -131,13 +131,13 @@ async def hosting(tmp_path: Path) -> AsyncIterator[RecordedShard]:
             report=lambda report: made.record(made.reports, report),
             send=lambda node_id, message, is_response: made.record(made.sent, message),
             connected_peers=lambda: (),
-            endpoint=lambda node_id: Endpoint(node_id, ""),
+            endpoint=lambda node_id: NodeAddress(node_id, ""),
             on_changed=lambda: made.changed.set(),
             changed=lambda: made.next_change(),
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
             idle=IdleShards(ReplicaSettings(), lambda shard_id: None, lambda shard_id: None, lambda *message: None),
         )
-        shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
+        shard = LocalShard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
         made = RecordedShard(tmp_path / "1.sqlite", shard, scrub_stats=context.scrub_stats)
         await shard.open()
         shard.assign(replace(ALONE, is_initialized=True))

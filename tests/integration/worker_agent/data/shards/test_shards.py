@@ -20,7 +20,7 @@ from worker_agent.data.shards import opening
 from worker_agent.data.shards import shard as shard_module
 from worker_agent.data.shards.host import Shards
 from worker_agent.data.shards.opening import find_store
-from worker_agent.data.state.interface import Elsewhere, Endpoint
+from worker_agent.data.state.interface import Elsewhere, NodeAddress
 from worker_agent.data.storage.files import prepare_set_aside_directory
 from worker_agent.data.storage.interface import LogRecord
 from worker_agent.data.storage.store import create_store, open_store
@@ -135,7 +135,7 @@ async def test_new_owner_of_a_released_shard_is_known_without_shared_shards(tmp_
         shards.follow([], {}, 0)
         found = shards.locate(7)
         assert isinstance(found, Elsewhere)
-        assert found.primary == Endpoint("w1", "here:1")
+        assert found.primary == NodeAddress("w1", "here:1")
     finally:
         await shards.close()
 
@@ -154,7 +154,7 @@ async def test_moved_half_of_a_split_redirects_to_its_new_owner(tmp_path: Path) 
         shards.follow([first, second], {}, 0)
         shards.follow([replace(first, epoch=5, role=ReplicaRole.IN_SYNC, primary="w3"), second], {"w3": "there:3"}, 0)
         shards.follow([second], {}, 0)
-        assert shards.locate(7) == Elsewhere(2, 5, Endpoint("w3", "there:3"))
+        assert shards.locate(7) == Elsewhere(2, 5, NodeAddress("w3", "there:3"))
         assert not isinstance(shards.locate(middle), Elsewhere)
     finally:
         await shards.close()

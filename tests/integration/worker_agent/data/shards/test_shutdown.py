@@ -10,7 +10,7 @@ from tests.support.drivers.replica import PROMISE_S, SHARD, Cluster, Node
 from tests.support.waiting import WAIT_S
 from worker_agent.data.replication.interface import Assigned, SendToPeer, ShardView
 from worker_agent.data.shards.context import ShardContext
-from worker_agent.data.shards.shard import Shard
+from worker_agent.data.shards.shard import LocalShard
 from worker_agent.data.shards.shutdown import ShutdownHandoff
 
 
@@ -69,7 +69,7 @@ async def test_handoff_is_repeated_after_a_new_assignment() -> None:
     cluster = Cluster("w1", "w2", "w3")
     node = cluster.form("w1", "w2", "w3")
     context, held = Context(cluster), Held(node, cluster.view(1, "w1", "w2", "w3"))
-    shards = [cast("Shard", held)]
+    shards = [cast("LocalShard", held)]
     hand_off = ShutdownHandoff(cast("ShardContext", context))
     hand_off.on_assignment(shards)
     assert node.replica.is_serving, "an assignment alone ends nothing"

@@ -29,7 +29,7 @@ from coordinator.common.rpc.errors import error_of, error_of_detail
 from tests.support.fakes.state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from tests.support.waiting import WAIT_S
 from worker_agent.data.state import routing
-from worker_agent.data.state.interface import Elsewhere, Endpoint
+from worker_agent.data.state.interface import Elsewhere, NodeAddress
 from worker_agent.data.state.operations import NO_HINT, Operations
 from worker_agent.data.state.pipeline import Pipeline
 from worker_agent.data.state.routing import Scope, ShardHint, parse_shard_hint
@@ -503,7 +503,7 @@ async def test_misrouted_request_is_forwarded_once() -> None:
         assert (await one.core.write(put("a"), scope())).version == 1
         assert two.asked == ["write"]
         held.is_primary = held.is_serving = False
-        held.primary, held.epoch = Endpoint("w3", "127.0.0.1:9"), 4
+        held.primary, held.epoch = NodeAddress("w3", "127.0.0.1:9"), 4
         with pytest.raises(NotPrimary) as caught:
             await one.core.write(put("a"), scope())
         assert (caught.value.primary_id, caught.value.primary_address) == ("w3", "127.0.0.1:9")
@@ -520,7 +520,7 @@ async def test_wait_for_a_newer_assignment_is_bounded(monkeypatch: pytest.Monkey
     host = FakeHost(shard)
     async with fake_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
-        shard.primary = Endpoint("w9", "127.0.0.1:9")
+        shard.primary = NodeAddress("w9", "127.0.0.1:9")
         ahead = scope(hint=ShardHint(1, 2), forwarded=True)
         with pytest.raises(NotPrimary, match="ask w9"):
             await worker.core.read(get("a"), ahead)
@@ -539,7 +539,7 @@ async def test_request_waits_for_the_successor_of_an_unreachable_primary(monkeyp
     host = FakeHost(shard)
     async with fake_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
-        shard.primary = Endpoint("w9", "127.0.0.1:9")
+        shard.primary = NodeAddress("w9", "127.0.0.1:9")
         with pytest.raises(NotPrimary, match=r"cannot connect to worker at \S+; it is w9, primary of shard 1"):
             await worker.core.read(get("a"), scope())
         monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", 5.0)

@@ -12,7 +12,7 @@ from coordinator.common.model.errors import NoLeader
 from coordinator.core.control.interface import Action, Applied, Propose
 from coordinator.core.control.planning import InlinePlanning
 from coordinator.core.control.shards.balance import DEBOUNCE_S, SETTLE_QUIET_S, SETTLE_S_MAX, WAITING_S, BalanceControl
-from coordinator.core.control.shards.stalls import AVOID_S, Stalls
+from coordinator.core.control.shards.failed_copies import AVOID_S, FailedCopies
 from coordinator.core.placement.planner import Planner
 from tests.support.drivers.control import ControlDriver, heartbeat, only, operations
 from tests.support.drivers.machine import MachineDriver
@@ -44,7 +44,7 @@ class Scene(ControlDriver):
     def begin(self) -> None:
         """Simulate a new leader."""
         self.planner = CountingPlanner()
-        self.stalls = Stalls()
+        self.stalls = FailedCopies()
         self.balance = BalanceControl(
             self.machine.state, SETTINGS, self.tokens, self.now, self.planner, stalls=self.stalls
         )

@@ -4,7 +4,7 @@ import pytest
 
 from coordinator.common.model import Monotonic
 from coordinator.core.control.connectivity import best_group
-from coordinator.core.control.shards.stalls import AVOID_S, Stalls
+from coordinator.core.control.shards.failed_copies import AVOID_S, FailedCopies
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_the_largest_group_goes_on(replicas: str, cuts: str, kept: str) -> None:
 
 def test_a_stalled_target_is_tried_again_with_backoff() -> None:
     """All copies of one stall count once, and a quiet minute starts anew."""
-    stalls, now_s, pauses_s = Stalls(), 0.0, []
+    stalls, now_s, pauses_s = FailedCopies(), 0.0, []
     for gap_s in (20, 20, 20, 20, 20, 2 * AVOID_S):
         now_s += gap_s
         for _ in range(3):

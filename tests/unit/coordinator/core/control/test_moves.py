@@ -8,9 +8,9 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic, MovePhase
 from coordinator.common.model.errors import NoLeader
 from coordinator.core.control.interface import ReplicasReported, SessionOpened
+from coordinator.core.control.shards.failed_copies import AVOID_S, FailedCopies
 from coordinator.core.control.shards.moves import HANDOFF_DEADLINE_S, QUICK_RETURN_S, MoveControl
 from coordinator.core.control.shards.reports import Reports
-from coordinator.core.control.shards.stalls import AVOID_S, Stalls
 from tests.support.drivers.control import ControlDriver, hello, operations, report
 from tests.support.drivers.machine import MachineDriver
 
@@ -36,7 +36,7 @@ class Scene(ControlDriver):
     def begin(self) -> None:
         """Simulate a new leader."""
         self.reports = Reports()
-        self.stalls = Stalls()
+        self.stalls = FailedCopies()
         self.controller = MoveControl(self.machine.state, self.reports, self.tokens, self.now, self.stalls)
 
     def start(self, kind: types_pb2.MoveKind.ValueType, source: str, target: str, shard_id: int = 1) -> int:

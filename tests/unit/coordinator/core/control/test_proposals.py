@@ -6,7 +6,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import NoLeader, TimedOut
 from coordinator.core.control.interface import ProposalEnded, Propose, Tokens
-from coordinator.core.control.proposals import BACKOFF_S, BACKOFF_S_MAX, Ended, Outcome, Proposals
+from coordinator.core.control.proposals import BACKOFF_S, BACKOFF_S_MAX, Ended, ProposalOutcome, Proposals
 from coordinator.core.control.timers import Timers, earliest
 
 NOW = Monotonic(10.0)
@@ -49,7 +49,7 @@ def test_subject_stays_blocked_until_the_result_is_applied() -> None:
     book = Proposals("moves", Tokens())
     first = propose(book)
     assert first is not None
-    assert book.end(NOW, ProposalEnded(first.token, applied(6), None)) == Ended("s", Outcome.APPLIED)
+    assert book.end(NOW, ProposalEnded(first.token, applied(6), None)) == Ended("s", ProposalOutcome.APPLIED)
     assert not book.is_free(NOW, 5, "s")
     assert book.free_at(NOW, 5, "s") == NOW + BACKOFF_S
     assert book.is_free(NOW, 6, "s")
@@ -76,11 +76,11 @@ def test_proposal_outcomes_are_distinguished() -> None:
     """Stale, refused, definitely not applied and unknown are distinct outcomes."""
     book = Proposals("moves", Tokens())
     ends = [
-        (refused(command_pb2.REFUSAL_CODE_STALE), None, Outcome.STALE),
-        (refused(command_pb2.REFUSAL_CODE_PRECONDITION), None, Outcome.REFUSED),
-        (None, NoLeader("x"), Outcome.NOT_APPLIED),
-        (None, TimedOut("x"), Outcome.UNKNOWN),
-        (None, None, Outcome.UNKNOWN),
+        (refused(command_pb2.REFUSAL_CODE_STALE), None, ProposalOutcome.STALE),
+        (refused(command_pb2.REFUSAL_CODE_PRECONDITION), None, ProposalOutcome.REFUSED),
+        (None, NoLeader("x"), ProposalOutcome.NOT_APPLIED),
+        (None, TimedOut("x"), ProposalOutcome.UNKNOWN),
+        (None, None, ProposalOutcome.UNKNOWN),
     ]
     now: float = NOW
     for result, error, outcome in ends:

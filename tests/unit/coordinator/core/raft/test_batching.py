@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from coordinator.core.raft.protocol.batching import BURST_GAP_S, BURST_S_MAX, COMMIT_WAIT_S_MAX, LINGER_S, Batcher
+from coordinator.core.raft.protocol.batching import (
+    BURST_GAP_S,
+    BURST_S_MAX,
+    COMMIT_WAIT_S_MAX,
+    LINGER_S,
+    ProposalBatcher,
+)
 
 NOW_S = 100.0
 INSTANT_S = 1e-6
 
 
-def batcher_with(queued: int) -> Batcher:
-    batcher = Batcher()
+def batcher_with(queued: int) -> ProposalBatcher:
+    batcher = ProposalBatcher()
     batcher.queued = queued
     return batcher
 
 
-def after_a_crowd(callers: int) -> Batcher:
+def after_a_crowd(callers: int) -> ProposalBatcher:
     """Return a batcher that saw `callers` concurrent callers, has committed up to index 10, and has an empty queue."""
     batcher = batcher_with(1)
     batcher.appended(1, NOW_S - 0.002)
@@ -33,7 +39,7 @@ def test_the_first_command_is_appended_at_once() -> None:
 
 def test_a_lone_caller_never_waits() -> None:
     """A sequential caller proposes after its previous command commits, so there is nothing to wait for."""
-    batcher = Batcher()
+    batcher = ProposalBatcher()
     for index in range(1, 6):
         batcher.queued += 1
         assert not batcher.should_wait(index - 1, NOW_S + index)

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft import ApplyFailed
 from coordinator.core.raft.protocol.entry import stamp
 from coordinator.core.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation, parse, to_message
 from tests.support.raft.machine import POISON, applied, command, times
 from tests.support.raft.network import Network, network
@@ -322,7 +322,7 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
         net.stop("m1")
         for path in (tmp_path / "m1").glob("journal-*.log"):
             path.unlink()
-        with closing(Journal(tmp_path / "m1", "test/m1")) as journal:
+        with closing(RaftLog(tmp_path / "m1", "test/m1")) as journal:
             journal.align((b"\x01", 49, 3), (b"\x01", 50, 3))
         with pytest.raises(CorruptData, match="no snapshot"):
             net.start("m1")

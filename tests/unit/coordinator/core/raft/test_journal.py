@@ -9,16 +9,16 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import CorruptData
-from coordinator.core.raft.storage.journal import Entry, Journal
+from coordinator.core.raft.storage.journal import Entry, RaftLog
 
 pytestmark = pytest.mark.windows
 
 OWNER = "test/m1"
 
 
-def open_journal(directory: Path, segment_bytes_max: int = 200) -> Journal:
+def open_journal(directory: Path, segment_bytes_max: int = 200) -> RaftLog:
     """Open a journal with small segments, so that a few entries fill several."""
-    return Journal(directory, OWNER, segment_bytes_max)
+    return RaftLog(directory, OWNER, segment_bytes_max)
 
 
 def entries(first: int, last: int, term: int = 1) -> Iterator[Entry]:
@@ -173,4 +173,4 @@ def test_directory_of_another_master_is_refused(tmp_path: Path) -> None:
     """Two masters on one directory, or a copied one, would vote twice."""
     fill(tmp_path, 2)
     with pytest.raises(CorruptData, match="belongs to test/m1, not to test/m2"):
-        Journal(tmp_path, "test/m2")
+        RaftLog(tmp_path, "test/m2")

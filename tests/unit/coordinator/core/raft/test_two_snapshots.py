@@ -19,7 +19,7 @@ SETTINGS = RaftSettings(snapshot_entries=15)
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use small segments, so that compaction is visible on disk."""
-    monkeypatch.setattr(journal.Journal.__init__, "__defaults__", (400,))
+    monkeypatch.setattr(journal.RaftLog.__init__, "__defaults__", (400,))
 
 
 def commit_many(net: Network, leader: str, count: int, name: str) -> None:

@@ -20,7 +20,7 @@ from coordinator.core.machine.masters import admission
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.raft import Machine
 from coordinator.core.raft.protocol.entry import NO_OP, stamp
-from coordinator.core.raft.protocol.voters import Membership
+from coordinator.core.raft.protocol.voters import VoterStatus
 from tests.sim.seeds import tiered
 from tests.support.raft import network as raft_network
 from tests.support.raft.machine import MACHINE, applied, command
@@ -66,9 +66,9 @@ class Fleet:
     _voters: dict[str, bool] = field(default_factory=dict)
     _lost: int = 0
 
-    def membership(self, id: str) -> Membership:
+    def membership(self, id: str) -> VoterStatus:
         """Return the membership recorded on a master's disk."""
-        return Membership(tuple(self.net.ids), self.net.disks[id], self._voters[id] or not self.silent)
+        return VoterStatus(tuple(self.net.ids), self.net.disks[id], self._voters[id] or not self.silent)
 
     def start(self, id: str) -> None:
         """Start a master on its disk."""

@@ -16,7 +16,7 @@ from coordinator.api.v1.access_types_pb2 import Revocation
 from coordinator.cli.main import cli
 from coordinator.common.tls import audit, certificates
 from coordinator.common.tls.certificates import Identity, Role
-from coordinator.common.tls.policy import Policy, parse_peer
+from coordinator.common.tls.policy import AccessRules, parse_peer
 from coordinator.features.auth.access.machine import build_policy
 from tests.support.drivers.machine import MachineDriver
 
@@ -33,7 +33,7 @@ def test_revocation_covers_renewals_but_not_replacements(tmp_path: Path, role: R
         for at in (NOW, NOW + datetime.timedelta(milliseconds=1))
     )
     renewed = parse_peer(certificates.renew(tmp_path, old.certificate, NOW + datetime.timedelta(days=1))[1])
-    policy = Policy(
+    policy = AccessRules(
         AccessPolicy(revocations=[Revocation(role=certificates.id_space(role).value, id="a", revoked_unix_ms=NOW_MS)])
     )
     assert [policy.is_revoked(each) for each in (old, renewed, new)] == [True, True, False]
@@ -47,7 +47,7 @@ def test_a_joined_worker_needs_its_enrolment(tmp_path: Path) -> None:
     key = certificates.requested_key(certificates.create_signing_request(tmp_path / "key"))
     peer = parse_peer(certificates.sign(tmp_path, Identity("fleet", Role.WORKER, "a"), key, NOW, is_enrolled=True)[1])
     for keys, expected in (({"a": certificates.key_hash(key)}, False), ({"a": b"other"}, True), ({}, True)):
-        policy = Policy(AccessPolicy(members=["a"], enrolled_keys=keys, time_unix_ms=NOW_MS + 3_600_000))
+        policy = AccessRules(AccessPolicy(members=["a"], enrolled_keys=keys, time_unix_ms=NOW_MS + 3_600_000))
         assert {policy.is_outsider(peer, server) for server in certificates.DAEMON_ROLES} == {expected}
         assert not policy.may_have_joined(peer)
 

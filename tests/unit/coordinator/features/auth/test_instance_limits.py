@@ -3,7 +3,7 @@
 import pytest
 
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -25,7 +25,7 @@ def test_an_instance_gets_no_credential_of_a_source_or_the_bucket(password: str)
         blobs=BlobSettings(url="s3://key:hunter2@bucket"),
         backup=BackupSettings(url="s3://key:for-masters@backups"),
     )
-    text = render(worker_config(config, "a1", WorkerTerms(weight=1)), all_secrets=True)
+    text = render(worker_config(config, "a1", WorkerConstraints(weight=1)), all_secrets=True)
     assert ("hunter2" in text, "separate" in text) == (False, password == "separate")
     assert "for-masters" not in text + render(worker_config(config, "w1", None), all_secrets=True)
 

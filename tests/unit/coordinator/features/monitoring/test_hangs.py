@@ -18,10 +18,10 @@ from tests.unit.coordinator.features.monitoring.test_monitor import WORK
 from tests.unit.coordinator.features.monitoring.test_symptoms import Pool
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
-from worker_agent.runtime.llm.endpoint import Call, _stream
+from worker_agent.runtime.llm.endpoint import EndpointCall, _stream
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
-from worker_agent.runtime.llm.reading import Reading
+from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 
@@ -155,7 +155,7 @@ async def test_empty_pieces_are_no_answer(pool: ModelPool, content: str, unanswe
         yield {"choices": [{"finish_reason": "stop"}]}
 
     client = MagicMock(post=AsyncMock(return_value=MagicMock(__aiter__=chunks)))
-    call = Call("chat/completions", {}, Reading(describe("chat/completions", "", {}, 1)))
+    call = EndpointCall("chat/completions", {}, PartialReply(describe("chat/completions", "", {}, 1)))
     await _stream(client, call, AsyncMock(), pool.call())
     pool.leader.check(WORK, gpt_calls_unanswered=unanswered)
     assert bool(pool.leader.monitor.values(WORK)["gpt_replies_per_min"]) == bool(content)

@@ -13,12 +13,12 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.features.quotas.machine import RULES, set_quota
 from coordinator.features.quotas.model import TASK_RESOURCES
-from coordinator.features.quotas.policy import Policy, Subject
+from coordinator.features.quotas.policy import QuotaRules, Subject
 
 
-def change(draft: Draft, scope: str = "user", reset: bool = False, **fields: Any) -> Policy:
+def change(draft: Draft, scope: str = "user", reset: bool = False, **fields: Any) -> QuotaRules:
     set_quota(draft, SetQuota(rule=QuotaRule(scope=scope, **fields), reset=reset))
-    return Policy(RULES.of(draft).values())
+    return QuotaRules(RULES.of(draft).values())
 
 
 @pytest.fixture

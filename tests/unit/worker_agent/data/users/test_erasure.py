@@ -16,7 +16,7 @@ from tests.support.drivers.owner import DAY_S, Fleet
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState
 from worker_agent.data.state.limits import state_size
 from worker_agent.data.users.rows import STEP_ROWS, erase_step
-from worker_agent.tasks.owner.output import Follower
+from worker_agent.tasks.owner.output import TaskFollower
 
 
 class Shard(Fleet):
@@ -90,7 +90,7 @@ async def test_tasks_in_every_state_go_and_those_of_others_stay(shard: Shard, ha
     shard.finish("REJECTED")
     shard.assigned[0].suspend(60)
     running, other = shard.assigned[0], shard.submit(user="bob")
-    waiter = Follower(*shard.worker.owner.find(ids[-1]), None, lambda _: None)
+    waiter = TaskFollower(*shard.worker.owner.find(ids[-1]), None, lambda _: None)
     waiter.on_change()
     await shard.step()
     if has_failover:

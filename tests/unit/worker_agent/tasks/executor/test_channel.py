@@ -10,12 +10,12 @@ from msgspec.msgpack import decode, encode
 
 from coordinator.common.model.errors import CoordinatorError
 from worker_agent.handler.commands import Command
-from worker_agent.runtime.channel import CALL, RAISE, RETURN, Channel, ChannelClosed, resolved
+from worker_agent.runtime.channel import CALL, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
 from worker_agent.runtime.requests import Now, ReadState, Request, Response, RuntimeRequest
 
 
 class Peer(NamedTuple):
-    channel: Channel
+    channel: RuntimeChannel
     served: list[object]
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -41,7 +41,7 @@ async def peer() -> AsyncIterator[Peer]:
         return resolved(served.append(request)) if isinstance(request, Now) else None  # type: ignore[func-returns-value]
 
     ours, theirs = socket.socketpair()
-    channel = Channel(RuntimeRequest, serve, serve_at_once)
+    channel = RuntimeChannel(RuntimeRequest, serve, serve_at_once)
     await channel.loop.create_connection(lambda: channel, sock=ours)
     peer = Peer(channel, served, *await asyncio.open_connection(sock=theirs))
     yield peer

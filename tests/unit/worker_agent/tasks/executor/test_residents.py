@@ -7,7 +7,7 @@ import pytest
 from coordinator.common.model.clock import ManualClock
 from worker_agent.quotas.instance import InstanceFull
 from worker_agent.runtime.replay.order import settle
-from worker_agent.tasks.executor.residents import WARM_S_MIN, Reservation, Residents
+from worker_agent.tasks.executor.residents import WARM_S_MIN, MemoryReservation, Residents
 
 
 class Instance:
@@ -19,7 +19,7 @@ class Instance:
         self.asked: list[int] = []
 
     async def add(self, number: int) -> asyncio.Task[None]:
-        self.residents.reserve(number, reservation := Reservation(100, lambda: self.asked.append(number)))
+        self.residents.reserve(number, reservation := MemoryReservation(100, lambda: self.asked.append(number)))
         start = asyncio.create_task(self.residents.wait_for_start(reservation))
         await settle()
         return start

@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
 from coordinator.common.model.scope import Scope
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
-from worker_agent.tasks.owner.output import Follower, Subscriber
+from worker_agent.tasks.owner.output import Subscriber, TaskFollower
 from worker_agent.tasks.rpc.callers import Caller
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
@@ -167,7 +167,7 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | No
     tasks = [fleet.submit("chat", user="ann") for _ in range(2)]
     woken: list[Subscriber] = []
     for task in tasks:
-        Follower(*fleet.worker.owner.find(task), after, woken.append).pull(TaskUpdate())
+        TaskFollower(*fleet.worker.owner.find(task), after, woken.append).pull(TaskUpdate())
     told: list[str] = []
     for _ in range(3):
         until_assigned(fleet)
@@ -187,7 +187,7 @@ def test_a_parents_caller_is_told_why_its_child_waits(fleet: Fleet, outcome: str
     """The parent may wait in memory or on disk."""
     fleet.attach(slots=2)
     parent, woken = fleet.submit(user="ann"), list[Subscriber]()
-    Follower(*fleet.worker.owner.find(parent), None, woken.append).on_change()
+    TaskFollower(*fleet.worker.owner.find(parent), None, woken.append).on_change()
     child = fleet.assigned[0].child()
     if is_suspended:
         fleet.assigned[0].suspend(children=[child])

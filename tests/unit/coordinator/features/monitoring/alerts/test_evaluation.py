@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, Notification
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.features.monitoring.alerts.evaluation import Evaluation, Observation
+from coordinator.features.monitoring.alerts.evaluation import ConditionResult, Evaluation
 from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, OUTBOX_MAX
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
 from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
@@ -41,9 +41,9 @@ class Fleet(MachineDriver):
         self.values = {f"node/{node}": {"cpu_percent": value, "host_cpu_percent": 0} for node, value in percent.items()}
         self.advance(0)
 
-    def observe(self, rule: AlertRule) -> dict[str, Observation]:
+    def observe(self, rule: AlertRule) -> dict[str, ConditionResult]:
         return {
-            subject: Observation(parse(rule.condition).evaluate(values))
+            subject: ConditionResult(parse(rule.condition).evaluate(values))
             for subject, values in self.values.items()
             if subject.startswith(rule.scope)
         }

@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.features.scaling.autoscaling.headroom import DEVIATIONS, BurstMeter
 from coordinator.features.scaling.autoscaling.replay.policies import make_policy
-from coordinator.features.scaling.autoscaling.replay.simulation import Outcome, Workload, replay
+from coordinator.features.scaling.autoscaling.replay.simulation import PolicyScore, Workload, replay
 from coordinator.features.scaling.autoscaling.replay.trace import Trace
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 
@@ -16,7 +16,7 @@ BURSTS = ([20.0] * 20 + [200.0] * 4) * 30
 """An hour with 20 s of ten times the load every two minutes. The mean is 50."""
 
 
-def simulate(values: list[float], workload: Workload, policy: str = "tracking") -> Outcome:
+def simulate(values: list[float], workload: Workload, policy: str = "tracking") -> PolicyScore:
     return replay(Trace(0, 5, values), make_policy(policy, SETTINGS), SETTINGS, workload)
 
 

@@ -8,7 +8,7 @@ import matplotlib.font_manager  # noqa: F401  # Its first import runs fc-list, w
 import pytest
 
 from coordinator.cli import main
-from coordinator.features.scaling.autoscaling.autoscaler import Observation
+from coordinator.features.scaling.autoscaling.autoscaler import ScalingInputs
 from coordinator.features.scaling.autoscaling.replay.forecasts import replay_forecasts
 from coordinator.features.scaling.autoscaling.replay.policies import POLICIES, make_policy
 from coordinator.features.scaling.autoscaling.replay.simulation import Workload, replay
@@ -78,7 +78,7 @@ def test_the_model_matches_a_hand_calculation() -> None:
     """Five excess slots queue up for 5 s of detection and 30 s of start-up, and take as long to clear."""
 
     class SecondInstance:
-        def size(self, current: int, seen: Observation) -> int:
+        def size(self, current: int, seen: ScalingInputs) -> int:
             return 2 if seen.metrics["queue_depth"] else current
 
     outcome = replay(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, Workload(startup_s=30, service_s=1))

@@ -20,7 +20,7 @@ from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
 from coordinator.features.scaling.provisioning.machine import get_pool
 from coordinator.features.scaling.provisioning.model import ROLLING
-from coordinator.features.scaling.provisioning.planner import Observation, Plan, PoolPlanner
+from coordinator.features.scaling.provisioning.planner import Plan, PlannerInputs, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.drivers.machine import MachineDriver
 
@@ -59,7 +59,7 @@ class Fleet(MachineDriver):
         self.metrics.pop(name, None)
 
     def plan(self, desired: int) -> Plan:
-        return self._planner.plan(self.state, desired, Observation(self.metrics.get, self.listed), self.time_ms)
+        return self._planner.plan(self.state, desired, PlannerInputs(self.metrics.get, self.listed), self.time_ms)
 
     def converge(self, desired: int, rounds: int = 10) -> None:
         for _ in range(rounds):
@@ -116,7 +116,7 @@ def test_an_instance_is_not_stopped_on_one_heartbeat() -> None:
     """With the default interval of 2 s, the first idle heartbeat may miss a task that was on its way."""
     fleet = Fleet(1)
     fleet.converge(0, 1)
-    seen, planner = Observation(fleet.metrics.get, fleet.listed), PoolPlanner("gpt", 60)
+    seen, planner = PlannerInputs(fleet.metrics.get, fleet.listed), PoolPlanner("gpt", 60)
     for elapsed_ms in (0, 2_000):
         assert planner.plan(fleet.state, 0, seen, fleet.time_ms + elapsed_ms).stop == ()
     assert planner.plan(fleet.state, 0, seen, fleet.time_ms + 3_000).stop == tuple(fleet.started)

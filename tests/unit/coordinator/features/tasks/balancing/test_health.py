@@ -4,7 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.features.tasks.balancing.health import HEALTHY, Check, Layer, Verdict, combine, layers, verdict_for
+from coordinator.features.tasks.balancing.health import (
+    HEALTHY,
+    Layer,
+    LayerHealth,
+    Verdict,
+    combine,
+    layers,
+    verdict_for,
+)
 from coordinator.features.tasks.balancing.settings import HealthSettings
 
 LAYERS = layers(HealthSettings())
@@ -21,7 +29,7 @@ def test_default_intervals_timeouts_and_thresholds() -> None:
 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_a_check_fails_at_its_threshold_and_recovers_after_one_success(layer: Layer) -> None:
-    check = Check(layer)
+    check = LayerHealth(layer)
     for problem in ["", *["refused"] * (layer.failure_threshold - 1)] * 2:
         check.record(problem)
         assert (check.verdict, check.interval_s) == (HEALTHY, layer.interval_s)
@@ -33,7 +41,7 @@ def test_a_check_fails_at_its_threshold_and_recovers_after_one_success(layer: La
 
 @pytest.mark.parametrize("layer", LAYERS)
 def test_failures_before_the_first_success_are_not_unhealthy(layer: Layer) -> None:
-    check = Check(layer)
+    check = LayerHealth(layer)
     assert not check.verdict.is_serving
     for _ in range(40):
         check.record("refused")

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS, Candidate
-from coordinator.features.tasks.balancing.pool import PoolBalancer, Request
+from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.settings import PoolSettings
 
 every_algorithm = pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -40,7 +40,7 @@ class Pool:
             self.balancer.record(each, 1, False, self.now_s)
 
     def picks(self, algorithm: str, count: int = 300, **request: Any) -> str:
-        requests = (Request(f"user{number}", **request) for number in range(count))
+        requests = (RouteRequest(f"user{number}", **request) for number in range(count))
         return "".join(self.balancer.pick(algorithm, self.free, each, self.now_s) or "" for each in requests)
 
     @property

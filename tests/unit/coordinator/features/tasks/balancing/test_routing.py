@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
-from coordinator.features.tasks.balancing.algorithms import Candidate, Request, dynamic_weighted
+from coordinator.features.tasks.balancing.algorithms import Candidate, RouteRequest, dynamic_weighted
 from tests.support.drivers.owner import Fleet
 
 
@@ -42,5 +42,5 @@ def test_the_primary_is_preferred_only_among_equals(
 ) -> None:
     candidates = [Candidate("primary", InstanceStatus(**primary)), Candidate("other", InstanceStatus(**other))]
     rng = Random(0)
-    picks = [dynamic_weighted(candidates, Request("ann", primary="primary"), rng).id for _ in range(200)]
+    picks = [dynamic_weighted(candidates, RouteRequest("ann", primary="primary"), rng).id for _ in range(200)]
     assert picks_min <= picks.count("primary") <= picks_max

@@ -1,4 +1,4 @@
-"""Hold a stateless instance's frames to the terms in its certificate, and to values that the owners can use. Pure.
+"""Check a stateless instance's frames against its certificate's constraints, and bound their values. Pure.
 
 Whatever an instance sends may end up in a row, a listing or a heartbeat that other users depend on, so its size is
 limited. Its rate is not: an instance can keep a shard worker busy until it is revoked.
@@ -10,11 +10,11 @@ from urllib.parse import unquote
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello, InstanceStatus
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.tls.terms import require_pools
+from coordinator.common.tls.constraints import require_pools
 from coordinator.features.tasks.model import BATCH_TASKS_MAX, ERROR_CHARS_MAX
 from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
 
@@ -23,7 +23,7 @@ SLOTS_MAX = 1_000_000
 """The slots of a pool are added up in 32 bits."""
 
 
-def confine_hello(hello: InstanceHello, terms: WorkerTerms | None, peer: str) -> None:
+def confine_hello(hello: InstanceHello, constraints: WorkerConstraints | None, peer: str) -> None:
     """Make a stateless instance's address name the host that it calls from, so that it cannot have others probed.
 
     `peer` is as gRPC reports it, such as "ipv4:10.0.0.7:41234".
@@ -33,13 +33,13 @@ def confine_hello(hello: InstanceHello, terms: WorkerTerms | None, peer: str) ->
     """
     if len(hello.incarnation) > NAME_CHARS_MAX:
         raise InvalidRequest(f"the incarnation is too long; use at most {NAME_CHARS_MAX} characters")
-    if hello.address and terms is not None and not terms.holds_shards:
+    if hello.address and constraints is not None and not constraints.holds_shards:
         host, _ = split_address(unquote(peer).partition(":")[2])
         hello.address = join_address(host, split_address(hello.address)[1])
 
 
 def confine_frame(
-    frame: InstanceFrame, instance_id: str, terms: WorkerTerms | None, weight: float, catalog: Catalog
+    frame: InstanceFrame, instance_id: str, constraints: WorkerConstraints | None, weight: float, catalog: Catalog
 ) -> None:
     """Replace what an instance may not choose. `weight` is the one that the masters have for it.
 
@@ -51,11 +51,12 @@ def confine_frame(
         raise InvalidRequest(f"the frame has {len(frame.messages)} messages; send at most {BATCH_TASKS_MAX}")
     numbers: list[float] = [frame.sent_s]
     for offer in frame.offers:
-        require_pools(instance_id, [offer.pool], terms)
+        require_pools(instance_id, [offer.pool], constraints)
         if offer.pool not in catalog.pools:
             raise InvalidRequest(f"pool {offer.pool[:100]!r} is not known here yet; register the app first")
         _clamp(status := offer.status)
-        status.weight, status.is_dedicated, status.is_stateless = weight, bool(terms and terms.dedicated), True
+        status.weight, status.is_stateless = weight, True
+        status.is_dedicated = bool(constraints and constraints.dedicated)
     for message in frame.messages:
         waits = []
         if message.HasField("report"):

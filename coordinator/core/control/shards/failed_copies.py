@@ -22,7 +22,7 @@ AVOID_S = 60.0
 BACKOFF_S_MIN, BACKOFF_S_MAX = 1.0, 8.0
 
 
-class Stalls:
+class FailedCopies:
     """Exclusions and their expiry times."""
 
     def __init__(self, cut_off: Callable[[Monotonic], frozenset[str]] = lambda _: frozenset()) -> None:

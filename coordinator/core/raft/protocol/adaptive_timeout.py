@@ -6,7 +6,7 @@ from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.slowness import SLOWDOWN_MAX, Lateness, WrongSuspicions
 
 
-class Patience:
+class AdaptiveTimeout:
     """Computes the factor by which this master lengthens its election timeout.
 
     The factor grows while the master's own timers fire late. It also grows when a leader was silent for longer than the

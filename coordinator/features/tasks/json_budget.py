@@ -27,7 +27,7 @@ class OverBudget(BaseException):
 
 
 @dataclass(slots=True)
-class Pace:
+class JsonBudget:
     """A budget of JSON items for one operation."""
 
     items_max: int
@@ -54,17 +54,17 @@ class Pace:
             start = end if quote < 0 else _after_string(text, quote + 1)
 
 
-current_pace: ContextVar[Pace | None] = ContextVar("pace", default=None)
+current_json_budget: ContextVar[JsonBudget | None] = ContextVar("budget", default=None)
 
 
 @contextmanager
 def limited(items_max: int) -> Iterator[None]:
     """Make `to_json` in the block raise OverBudget beyond a number of items."""
-    token = current_pace.set(Pace(items_max))
+    token = current_json_budget.set(JsonBudget(items_max))
     try:
         yield
     finally:
-        current_pace.reset(token)
+        current_json_budget.reset(token)
 
 
 def count_items(text: str) -> int:

@@ -25,14 +25,14 @@ ACK_AFTER_PARTS = 3
 Sent = TypeVar("Sent", bound=Message)
 
 
-class Outbox(Generic[Sent]):
+class SendWindow(Generic[Sent]):
     """A FIFO queue of outgoing messages. Bound to one event loop."""
 
     def __init__(self) -> None:
         self.bytes = 0
         """The total size of the queued messages."""
         self.is_over = False
-        """Whether the outbox has stopped accepting and returning messages."""
+        """Whether the window has stopped accepting and returning messages."""
         self._waiting: deque[tuple[int, Sent]] = deque()
         self._changed = asyncio.Event()
         self._sent_part = self._acked_part = 0
@@ -41,7 +41,7 @@ class Outbox(Generic[Sent]):
         """Part numbers in the incoming direction."""
 
     def put(self, message: Sent) -> None:
-        """Queue a message, or drop it if the outbox has ended."""
+        """Queue a message, or drop it if the window has ended."""
         if not self.is_over:
             size = message.ByteSize()
             self._waiting.append((size, message))
@@ -49,7 +49,7 @@ class Outbox(Generic[Sent]):
             self._changed.set()
 
     def end(self) -> None:
-        """End the outbox, making `take` return None."""
+        """End the window, making `take` return None."""
         self.is_over = True
         self._changed.set()
 
@@ -58,7 +58,7 @@ class Outbox(Generic[Sent]):
         return [message for _, message in self._waiting]
 
     async def take(self) -> list[Sent] | None:
-        """Wait for the next sendable part. Return [] if only an ack is due, or None once the outbox has ended."""
+        """Wait for the next sendable part. Return [] if only an ack is due, or None once the window has ended."""
         while not self.is_over:
             if self._waiting and self._has_room:
                 return self._part()

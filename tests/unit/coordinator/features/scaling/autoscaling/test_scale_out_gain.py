@@ -28,7 +28,7 @@ def test_an_idle_pool_stays_at_one_instance(metric: str, value: float) -> None:
     pool = ScaledPool(1, step_s=5)
     pool.run(3_600, 0, **{metric: value})
     (hold,) = pool.scale.decisions
-    assert (hold.after, hold.limit) == (1, Limit.NO_RELIEF)
+    assert (hold.after, hold.limit) == (1, Limit.NO_GAIN)
     assert f"{metric} > " in hold.reason
     assert "mostly idle" in hold.reason
 
@@ -53,7 +53,7 @@ def test_a_rule_with_a_noisy_unrelated_condition_stops(policy: str, when: str) -
     for _ in range(1_500):
         pool.run(5, rng.uniform(6, 12), error_rate=rng.uniform(3, 20), service_time=rng.uniform(900, 1_100))
     assert 2 < largest(pool) <= 6
-    assert any(each.limit == Limit.NO_RELIEF and each.rule == "errors" for each in pool.scale.decisions)
+    assert any(each.limit == Limit.NO_GAIN and each.rule == "errors" for each in pool.scale.decisions)
 
 
 @both_policies
@@ -78,7 +78,7 @@ def test_a_rule_that_helps_runs_until_it_clears(policy: str, when: str, model: M
     pool = ScaledPool(2, step_s=5, policy=policy, rules=rules, disabled_rules=disabled)
     run(pool, 2_400, 12, model)
     assert largest(pool) == size
-    assert Limit.NO_RELIEF not in {each.limit for each in pool.scale.decisions}
+    assert Limit.NO_GAIN not in {each.limit for each in pool.scale.decisions}
 
 
 def serve(pool: ScaledPool, seconds: int, per_s: float, limit_per_s: float, tasks: float = 0) -> tuple[float, Decision]:
@@ -98,7 +98,7 @@ def test_a_shared_bottleneck_stops_the_growth(policy: str, per_s: float) -> None
     """A database serves five tasks a second, so the backlog grows at any size. Growth resumes once it is repaired."""
     pool = ScaledPool(1, step_s=5, policy=policy)
     tasks, decision = serve(pool, 7_200, per_s, 5)
-    assert decision.limit == Limit.NO_RELIEF
+    assert decision.limit == Limit.NO_GAIN
     assert (stopped := largest(pool)) <= 25
     if per_s == 50:
         serve(pool, 600, per_s, 10_000, tasks)

@@ -4,37 +4,37 @@ import pytest
 
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.slowness import REMEMBERED_S, SLOWDOWN_MAX
-from coordinator.core.raft.protocol.patience import Patience
+from coordinator.core.raft.protocol.adaptive_timeout import AdaptiveTimeout
 
 
 def test_a_leader_that_was_only_slow_gets_more_time_for_a_while() -> None:
     """The timeout doubles until it covers the leader's pauses, and returns to normal when they end."""
-    patience, found = Patience(RaftSettings()), []
+    timeout, found = AdaptiveTimeout(RaftSettings()), []
     for second in range(200):
-        patience.on_append(second, "m1", 1)
-        found.append(patience.slowdown(second))
+        timeout.on_append(second, "m1", 1)
+        found.append(timeout.slowdown(second))
     assert found == [1, 2] + [4] * 198
-    assert patience.slowdown(200 + REMEMBERED_S) == 1
+    assert timeout.slowdown(200 + REMEMBERED_S) == 1
 
 
 @pytest.mark.parametrize(("at_s", "term"), [(0.2, 1), (1, 2), (30, 1)])
 def test_other_gaps_change_nothing(at_s: float, term: int) -> None:
     """The leader was on time, may have restarted, or was away for longer than any timeout."""
-    patience = Patience(RaftSettings())
-    patience.on_append(0, "m1", 1)
-    patience.on_append(at_s, "m1", term)
-    assert patience.slowdown(at_s) == 1
+    timeout = AdaptiveTimeout(RaftSettings())
+    timeout.on_append(0, "m1", 1)
+    timeout.on_append(at_s, "m1", term)
+    assert timeout.slowdown(at_s) == 1
 
 
 def test_only_lasting_lateness_counts() -> None:
     """One pause of the master does not, however long it is."""
-    patience = Patience(RaftSettings())
-    patience.lateness.note(0, 0)
-    patience.lateness.note(60, 1)
-    assert patience.slowdown(60) == pytest.approx(1)
+    timeout = AdaptiveTimeout(RaftSettings())
+    timeout.lateness.note(0, 0)
+    timeout.lateness.note(60, 1)
+    assert timeout.slowdown(60) == pytest.approx(1)
     for second in range(61, 90):
-        patience.lateness.note(second, second - 0.9)
-    assert patience.slowdown(90) == SLOWDOWN_MAX
+        timeout.lateness.note(second, second - 0.9)
+    assert timeout.slowdown(90) == SLOWDOWN_MAX
     for second in range(90, 120):
-        patience.lateness.note(second, second)
-    assert patience.slowdown(120) == 1
+        timeout.lateness.note(second, second)
+    assert timeout.slowdown(120) == 1

@@ -35,7 +35,7 @@ WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_complete
 """The metrics that a decision records, so that its effect can be evaluated later."""
 
 
-class Reading(NamedTuple):
+class PoolSample(NamedTuple):
     """A measurement of a pool's throughput at one size."""
 
     size: float
@@ -50,13 +50,13 @@ class Reading(NamedTuple):
     @classmethod
     def from_metrics(
         cls, size: float, metrics: Mapping[str, float], sides: Sequence[tuple[float, float] | None] = ()
-    ) -> Reading:
+    ) -> PoolSample:
         """Read a pool's metrics, or the inputs of a recorded decision."""
         busy = max(0.0, metrics.get("busy_slots", 0) - metrics.get("throttled_slots", 0))
         return cls(size, busy, metrics.get("service_time", 0), metrics.get("tasks_completed", 0), sides)
 
 
-def work_ratio(before: Reading, after: Reading) -> float:
+def work_ratio(before: PoolSample, after: PoolSample) -> float:
     """Return the factor by which throughput has changed.
 
     Little's law (busy slots / service time) shows a change at once, where a count of completions takes a minute.
@@ -70,7 +70,7 @@ def work_ratio(before: Reading, after: Reading) -> float:
     return ratio
 
 
-def has_helped(before: Reading, after: Reading, growth: float) -> bool:
+def has_helped(before: PoolSample, after: PoolSample, growth: float) -> bool:
     """Return whether growing by the factor `growth` raised the throughput or eased the condition."""
     return work_ratio(before, after) >= _gain_needed(growth) or _has_eased(before, after, growth)
 
@@ -79,7 +79,7 @@ def _gain_needed(growth: float) -> float:
     return 1 + EFFICIENCY_MIN * (growth - 1)
 
 
-def _has_eased(before: Reading, after: Reading, growth: float) -> bool:
+def _has_eased(before: PoolSample, after: PoolSample, growth: float) -> bool:
     for old, new in zip(before.sides, after.sides, strict=True):
         if old and new:
             (high, low), (new_high, new_low) = old, new
@@ -95,7 +95,7 @@ def _has_eased(before: Reading, after: Reading, growth: float) -> bool:
 class Trial:
     """Tracks whether one rule's scale-outs help, from the first one until the rule's condition has cleared."""
 
-    def __init__(self, start: Reading, window_s: float, *, is_tracking: bool, size_max: float = 0) -> None:
+    def __init__(self, start: PoolSample, window_s: float, *, is_tracking: bool, size_max: float = 0) -> None:
         self._start = start
         self._window_s = window_s
         self._is_tracking = is_tracking
@@ -104,7 +104,7 @@ class Trial:
         self._held_since_s = math.inf
         self._has_failed = size_max > 0
         self._probes = 0
-        self._next: tuple[Reading, int] | None = None
+        self._next: tuple[PoolSample, int] | None = None
         """The baseline and probe count to adopt if the increase that `limit` has just allowed takes place."""
         self.is_proven = False
         """Whether the latest call of `limit` found that more instances raise the throughput."""
@@ -114,7 +114,7 @@ class Trial:
         """Whether the rule is held or probing."""
         return self._probes > 0 or self._held_since_s < math.inf
 
-    def limit(self, now_s: float, now: Reading, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
+    def limit(self, now_s: float, now: PoolSample, desired: int, *, is_behind: bool, steady_s: float) -> Bound | None:
         """Return the ceiling for the rule's next increase, if any.
 
         Args:
@@ -146,7 +146,7 @@ class Trial:
             self._size_max, self._held_since_s, self._next = 0, math.inf, None
             self._has_failed = False
 
-    def describe(self, now: Reading) -> str:
+    def describe(self, now: PoolSample) -> str:
         """Explain why the rule's last scale-out did not help."""
         start = self._start
         if self._is_tracking:
@@ -157,7 +157,7 @@ class Trial:
             )
         return f"growing from {start.size:.0f} to {self._size_max:.0f} instances did not ease it or add throughput"
 
-    def _is_new_workload(self, now: Reading, growth: float, is_behind: bool) -> bool:
+    def _is_new_workload(self, now: PoolSample, growth: float, is_behind: bool) -> bool:
         """Return whether the baseline is no longer comparable with the current load.
 
         That is so if the pool keeps up, has shrunk, or lacks a service time. Unless the rule is held, it is also so if
@@ -168,7 +168,7 @@ class Trial:
             return True
         return self._held_since_s == math.inf and now.service_ms > start.service_ms * max(2.0, growth) ** 2
 
-    def _hold(self, now_s: float, now: Reading, desired: int, is_behind: bool, is_settled: bool) -> Bound:
+    def _hold(self, now_s: float, now: PoolSample, desired: int, is_behind: bool, is_settled: bool) -> Bound:
         self._held_since_s = min(self._held_since_s, now_s)
         if not is_settled:
             return Bound(desired, Limit.SETTLING)
@@ -177,4 +177,4 @@ class Trial:
         if is_behind and waits and now_s - self._held_since_s >= waits[0] * self._window_s:
             self._next = now, self._probes + 1
             return Bound(math.ceil(desired * PROBE_GROWTH), Limit.PROBE)
-        return Bound(desired, Limit.NO_RELIEF)
+        return Bound(desired, Limit.NO_GAIN)

@@ -1,0 +1,47 @@
+"""Check a worker's session messages against the constraints in its certificate (common/tls/constraints.py). Pure."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.api.v1.session_pb2 import Hello, OpenRequest
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.tls.constraints import allows_gateway, allows_pool, require_value
+from coordinator.core.machine.shard_index import shards_naming
+from coordinator.core.machine.state import State
+from coordinator.features.tasks.catalog import INSTANCES
+
+
+def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> None:
+    """Raise Forbidden if a Hello contradicts the worker's constraints. Remove the launches from an instance's Hello."""
+    node = hello.node
+    require_value(node.id, "stateless", node.is_stateless, not constraints.holds_shards)
+    require_value(node.id, "weight", node.weight, constraints.weight)
+    require_value(node.id, "zone", node.zone, constraints.zone)
+    require_value(node.id, "labels", dict(node.labels), dict(constraints.labels))
+    listed = INSTANCES.of(state).get(node.id)
+    if listed and listed.gateway_address and listed.incarnation == node.incarnation and not allows_gateway(constraints):
+        raise Forbidden(f"worker {node.id} still lists a gateway from its earlier constraints; restart it")
+    if not constraints.holds_shards:
+        if any(node.id in shard.replicas for shard in shards_naming(state, node.id)):
+            raise Forbidden(f"worker {node.id} still holds shards; drain it before making it an instance")
+        hello.ClearField("launches")
+
+
+def confine_report(request: OpenRequest, constraints: WorkerConstraints) -> bool:
+    """Strip from a stateless instance's message what it may not report. Return False to drop the whole message.
+
+    An instance may not report on shards, cron runs, dispatchers, or pools outside its constraints.
+    """
+    if constraints.holds_shards or request.WhichOneof("message") in ("goodbye", "hello"):
+        return True
+    if not request.HasField("heartbeat"):
+        return False
+    heartbeat = request.heartbeat
+    heartbeat.ClearField("launches")
+    heartbeat.ClearField("dispatcher")
+    if heartbeat.metrics.unserved_ms or heartbeat.metrics.write_ms:  # They would count as the cluster's downtime.
+        heartbeat.metrics.unserved_ms = heartbeat.metrics.write_ms = 0
+    for index, sample in reversed(list(enumerate(heartbeat.samples))):
+        if sample.scope == "pool" and not allows_pool(constraints, sample.name):
+            del heartbeat.samples[index]
+    return True
