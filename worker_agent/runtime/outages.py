@@ -45,7 +45,7 @@ def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) 
         return next((each for each in members if is_refused or isinstance(each, Outage)), None)
     request = _attribute(error, "request") or _attribute(_attribute(error, "response"), "request")
     with suppress(Exception):  # Any exception may have attributes of these names.
-        request = requests_adapter.HttpRequest(request) if request and isinstance(request.url, str) else request
+        request = requests_adapter.Request(request) if request and isinstance(request.url, str) else request
         if _is_model_call(request) and (own := _read(error, request)):
             return own
     # Wrappers such as LiteLLM's copy the status, and raise without `from`.

@@ -336,7 +336,7 @@ class Exchange:
                 self._settled.add_done_callback(lambda _: self._buffer.put(last))
 
     def _start_pump_thread(self, response: Any) -> None:
-        if isinstance(response, requests_adapter.HttpResponse):
+        if isinstance(response, requests_adapter.Response):
             pump = partial(self._pump_blocking, response.chunks(), iter, response.close)
             response.redirect(_BufferedStream(None, self._buffer, self._close))
         else:

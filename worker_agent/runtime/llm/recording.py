@@ -49,7 +49,7 @@ class Recording:
         """Return what `find` has found, as a response of the request's library."""
         content_type, _, data = (self._found or "").partition("\n")
         headers, body = {"content-type": content_type}, zlib.decompress(base64.b64decode(data))
-        if isinstance(self._request, requests_adapter.HttpRequest):
+        if isinstance(self._request, requests_adapter.Request):
             return self._request.respond(headers, body)
         library = sys.modules[type(self._request).__module__.partition(".")[0]]
         response = library.Response(200, headers=headers, content=body, request=self._request)
