@@ -47,12 +47,12 @@ from coordinator.core.control.interface import (
     HeartbeatReceived,
     LaunchReported,
     ProposalEnded,
+    Reaction,
     ReplicasReported,
     SendToNode,
     SessionClosed,
     SessionOpened,
     StatsReported,
-    Step,
     Tokens,
 )
 from coordinator.core.control.liveness import (
@@ -65,7 +65,7 @@ from coordinator.core.control.liveness import (
     hello_problem,
     responsive_workers,
 )
-from coordinator.core.control.proposals import Outcome, Proposals
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.control.shards.reports import FailoverHints
 from coordinator.core.control.timers import Timers, earliest
 from coordinator.core.machine.state import NodeChanged, State
@@ -178,7 +178,7 @@ class Membership:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         self._detect_stall(now)
         actions: list[Action] = []
@@ -210,16 +210,16 @@ class Membership:
                 actions += self._on_ended(now, event)
         return self._step(now, actions)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         self._detect_stall(now)
         return self._step(now, [])
 
-    def _step(self, now: Monotonic, actions: list[Action]) -> Step:
+    def _step(self, now: Monotonic, actions: list[Action]) -> Reaction:
         for node_id in self._timers.take_due(now):
             actions += self._reconcile(now, node_id)
         self._planned_wake = self._timers.next_wake()
-        return Step(tuple(actions), self._planned_wake)
+        return Reaction(tuple(actions), self._planned_wake)
 
     def _detect_stall(self, now: Monotonic) -> None:
         suspect_s = self._settings.suspect_s
@@ -302,11 +302,11 @@ class Membership:
         if liveness is None:
             return self._reconcile(now, ended.subject)
         was_registering, liveness.is_registering = liveness.is_registering, False
-        if ended.outcome in (Outcome.REFUSED, Outcome.STALE, Outcome.NOT_APPLIED):
+        if ended.outcome in (ProposalOutcome.REFUSED, ProposalOutcome.STALE, ProposalOutcome.NOT_APPLIED):
             liveness.is_expiring = False
-        if was_registering and ended.outcome is Outcome.APPLIED:
+        if was_registering and ended.outcome is ProposalOutcome.APPLIED:
             liveness.registered = True
-        if was_registering and ended.outcome is Outcome.REFUSED and liveness.session is not None:
+        if was_registering and ended.outcome is ProposalOutcome.REFUSED and liveness.session is not None:
             session, liveness.session = liveness.session, None
             return [CloseSession(session, ended.reason), *self._reconcile(now, ended.subject)]
         return self._reconcile(now, ended.subject)

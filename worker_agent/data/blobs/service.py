@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordinator.api.v1 import blob_pb2, blob_pb2_grpc
-from coordinator.api.v1.enrolment_types_pb2 import WorkerTerms
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
@@ -18,7 +18,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity
-from coordinator.common.tls.interceptor import caller_of, terms_of_caller
+from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.blobs.layout import HEAD, USAGE, owner_of
 from coordinator.features.blobs.reference import (
     LINKS_MAX,
@@ -57,7 +57,7 @@ class Caller(Protocol):
     def generation_of(self, user: str) -> int | None: ...
 
 
-Identify = Callable[[Identity | None, TaskCredential, str, WorkerTerms | None], Awaitable[Caller]]
+Identify = Callable[[Identity | None, TaskCredential, str, WorkerConstraints | None], Awaitable[Caller]]
 
 
 class _Lane:
@@ -66,12 +66,12 @@ class _Lane:
     def __init__(self, rows: BlobRows, busy_share: float) -> None:
         self._rows = rows
         self._busy_share = busy_share
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
         self._next_s = 0.0
         self._calls = Counter[str]()
 
     async def run(self, owner: str, work: Callable[[], Awaitable[Any]], size_bytes: int = 0) -> Any:
-        """Return the result of `work` after waiting for a turn. Raises Overloaded."""
+        """Return the result of `work` after waiting in the queue. Raises Overloaded."""
         # An owner's first call may exceed the total, so that a few owners cannot lock the others out.
         limit = CALLS_MAX if self._calls[owner] else 2 * CALLS_MAX
         if self._calls[owner] >= OWNER_CALLS_MAX or self._calls.total() >= limit:
@@ -79,7 +79,7 @@ class _Lane:
         loop = asyncio.get_running_loop()
         self._calls[owner] += 1
         try:
-            async with self._turns.hold(owner):
+            async with self._fair_lock.hold(owner):
                 await asyncio.sleep(self._next_s - loop.time())
                 bytes_per_s = self._rows.settings.bytes_per_s * (self._busy_share if self._rows.is_worker_busy else 1)
                 self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / bytes_per_s
@@ -183,7 +183,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     async def _authorize(self, request: Any, context: Context, *, is_write: bool) -> Caller:
         """Allow whoever may submit tasks for the user or, for a read, see them."""
         method = "SubmitTasks" if is_write else "GetTask"
-        caller = await self._identify(caller_of(context), request.credential, method, terms_of_caller(context))
+        caller = await self._identify(caller_of(context), request.credential, method, constraints_of_caller(context))
         if request.user:
             check_user(request.user)
         if is_write or caller.scope.user is not None:

@@ -43,7 +43,7 @@ async def with_thread_input(adapter: Adapter, input: Any) -> Any:
     return input | {"messages": [*earlier, *map(AIMessage, said), last]} if said or files else input
 
 
-class Transcript:
+class ThreadEventBuilder:
     """Builds the thread events of one run in one attempt."""
 
     def __init__(self, adapter: Adapter, graph: Any, emits_text: bool) -> None:
@@ -51,7 +51,7 @@ class Transcript:
         self.emits_text = emits_text
         self.channels: Mapping[str, Any] = {}
         """The channels of the running graph."""
-        self.nodes: dict[str, Node] = {}
+        self.nodes: dict[str, GraphNode] = {}
         """The nodes whose end is not recorded yet, by the id of their LangGraph task."""
         self.lock = asyncio.Lock()
         """Held from a node's last text to its note, because a turn has only one draft."""
@@ -75,12 +75,12 @@ class Transcript:
         return all(end == END for start, end in builder.edges if start == name)
 
 
-class Node(AsyncCallbackHandler):
+class GraphNode(AsyncCallbackHandler):
     """One running top-level node of the graph. It is also a callback handler that receives the model's tokens."""
 
     run_inline = True
 
-    def __init__(self, transcript: Transcript, task: Any) -> None:
+    def __init__(self, transcript: ThreadEventBuilder, task: Any) -> None:
         self.answered: set[str] = set()
         """The ids of the tool calls whose results have been added to the thread."""
         self.added: list[BaseMessage] = []

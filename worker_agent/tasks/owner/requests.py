@@ -7,24 +7,24 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.dispatcher.instances import Instance
-    from worker_agent.tasks.owner.attempts import Attempt
+    from worker_agent.tasks.dispatcher.instances import AttachedInstance
+    from worker_agent.tasks.owner.attempts import OwnerAttempt
     from worker_agent.tasks.owner.machine import Owner
     from worker_agent.tasks.owner.rows import Home
 
 
 class CheckChild(NamedTuple):
-    """Validate a child's arguments, and call `Attempt.on_child_checked`."""
+    """Validate a child's arguments, and call `OwnerAttempt.on_child_checked`."""
 
-    attempt: Attempt
+    attempt: OwnerAttempt
     number: int
     child: ChildRequest
 
 
 class Watch(NamedTuple):
-    """Deliver a `watch` letter to another owner, and call `Attempt.on_watched`."""
+    """Deliver a `watch` letter to another owner, and call `OwnerAttempt.on_watched`."""
 
-    attempt: Attempt
+    attempt: OwnerAttempt
     letter: Letter
 
 
@@ -50,9 +50,9 @@ class VisitSchedule(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """Find out whether a disconnected instance refuses connections, and then call `Node.on_refused`."""
+    """Find out whether a disconnected instance refuses connections, and then call `TaskNode.on_refused`."""
 
-    instance: Instance
+    instance: AttachedInstance
 
 
 Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | Probe

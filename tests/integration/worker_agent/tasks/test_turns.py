@@ -112,7 +112,7 @@ def test_concurrent_tasks_lose_nothing_and_run_once(client: ClusterClient, tmp_p
 
 @pytest.mark.full
 def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Path) -> None:
-    """The user shows in the status. After a handler has trimmed the log, the failed task is replayed without a call."""
+    """The user shows in the status. After a handler has trimmed the log, the failed task is redriven without a call."""
     message, calls = "x" * 100_000, tmp_path / "calls"
     client.state.append("full", "history", *[json.dumps(message).encode()] * 41)
     client.state.append("full", "history", json.dumps("x" * 90_000).encode())
@@ -135,7 +135,7 @@ def test_a_full_user_pays_once_and_recovers(client: ClusterClient, tmp_path: Pat
         assert Path(f"{calls}.{waits}").read_text() == "call\n"
     wait_until(lambda: "user 'full' has used 99%" in str(list(client.status().problems)), "the status names the user")
     assert client.tasks.submit("forget", {"keep": 2}, user="full").result(WAIT_S) == [42, 2, ["history"]]
-    client.queues.replay([tasks[0].id])
+    client.queues.redrive([tasks[0].id])
     tasks[0].result(WAIT_S)
     assert len(calls.read_text().splitlines()) == 1
     client.tasks.submit("talk", {"message": "hi", "path": str(calls)}, user="full").result(WAIT_S)

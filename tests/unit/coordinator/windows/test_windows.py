@@ -9,10 +9,14 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, Forbidden
-from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError, Scope, make_provisioner
+from coordinator.features.scaling.provisioning.provisioners.interface import (
+    PoolScope,
+    ProvisionerError,
+    make_provisioner,
+)
 from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
-from coordinator.windows.broker.policy import Policy, Request, parse_policy
+from coordinator.windows.broker.policy import BrokerPolicy, Request, parse_policy
 from tools.dev.environment import ROOT
 
 GUIDE = (ROOT / "tools/docs/deploy/windows.md").read_bytes()
@@ -35,7 +39,7 @@ def test_requests_are_denied_by_default(call: Request) -> None:
     """The guide's policy allows each request, and an empty policy allows none."""
     POLICY.authorize(call)
     with pytest.raises(Forbidden):
-        Policy().authorize(call)
+        BrokerPolicy().authorize(call)
 
 
 @pytest.mark.parametrize(
@@ -104,4 +108,4 @@ def test_other_platforms_get_a_clear_error(capsys: pytest.CaptureFixture[str]) -
     assert "needs Windows" in capsys.readouterr().err
     config = ClusterConfig(provisioner=ProvisionerSettings(kind="windows-service"))
     with pytest.raises(ProvisionerError, match="run on Windows"):
-        make_provisioner(Scope(config, "cluster", "gpt")).list()
+        make_provisioner(PoolScope(config, "cluster", "gpt")).list()

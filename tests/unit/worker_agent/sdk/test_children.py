@@ -62,8 +62,8 @@ async def test_a_failed_parent_leaves_its_children_running(app: App) -> None:
 
 
 @pytest.mark.parametrize("child_fails", [False, True])
-async def test_replaying_a_parent_runs_its_child_again_only_if_that_has_failed(app: App, child_fails: bool) -> None:
-    """The operator needs to replay only the parent."""
+async def test_redriving_a_parent_runs_its_child_again_only_if_that_has_failed(app: App, child_fails: bool) -> None:
+    """The operator needs to redrive only the parent."""
     calls = []
 
     @app.task
