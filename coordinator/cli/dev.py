@@ -48,7 +48,7 @@ KEYS_MIN = 1_000
     help="The app to run; its module may be in the current directory (default: worker.app, or an example agent).",
 )
 @click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 1, or as many as before).")
-@click.option("--full", is_flag=True, help="In a new directory: three masters, three workers and fifteen example jobs.")
+@click.option("--full", is_flag=True, help="Start three masters, three workers and fifteen example jobs.")
 @click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
 @click.option(
     "--dir",
@@ -85,7 +85,9 @@ def dev(
     Shows what the app's handlers print, log and raise. Saving one of its Python files reloads it, and keeps all state
     and waiting tasks. After a broken edit, the old code goes on serving.
 
-    It has one master and one worker. The next start in the same directory resumes with the same daemons and data.
+    It has one master and one worker. The next start with the same --dir resumes with the same daemons and data,
+    whatever the app. To start afresh, delete that directory.
+
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
     7401 (HTTP) and 7501 (gateway). The dashboard uses port 7100, or another if that is taken.
 
@@ -143,6 +145,11 @@ def _run_cluster(
     directory: Path, app: str | None, workers: int | None, use_consul: bool, is_demo: bool, is_full: bool
 ) -> None:
     saved = load_config(directory, quickstart.MARKER_NAME)
+    if is_full and saved and len(saved.masters) == 1:
+        raise LocalError(
+            f"--full needs three masters, but the cluster in {directory} has one; "
+            "delete that directory to start afresh, or choose another with --dir"
+        )
     count = workers or (len(saved.workers) if saved else 3 if is_full else 1)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
     consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None

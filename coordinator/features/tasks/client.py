@@ -588,6 +588,8 @@ def _submission(
         raise InvalidRequest(f"unknown task option {min(unknown)!r}; pass the handler's arguments as a dictionary")
     if not isinstance(arguments, Mapping | None):
         raise InvalidArguments(f"the arguments of {name!r} must be a dictionary, got {type(arguments).__name__}")
+    if not isinstance(user := options.get("user"), str | None):
+        raise InvalidRequest(f"user must be a string, got {type(user).__name__} {user!r}; pass str(user)")
     options["priority"] = model.parse_priority(str(options.get("priority", "")))
     options["on_busy"] = model.parse_on_busy(str(options.get("on_busy") or ""))
     try:

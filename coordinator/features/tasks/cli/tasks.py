@@ -46,7 +46,10 @@ _follow_option = click.option(
 
 @click.group(cls=Group)
 def tasks() -> None:
-    """Submit, inspect, signal and cancel tasks."""
+    """Submit, inspect, signal and cancel tasks.
+
+    To run a failed task again, use `clusterctl queues replay ID`.
+    """
 
 
 @tasks.command()
