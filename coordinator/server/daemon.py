@@ -101,7 +101,7 @@ class Master:
         self._stopping = asyncio.Event()
         self._hub = SessionHub()
         self._admission = AdmissionControl(self_id)
-        self._metrics = MasterMetrics(self_id, self._raft, self._hub)
+        self._metrics = MasterMetrics(self._raft, self._hub)
         self._channels = MasterChannels(lambda: self._master.config, self._credentials)
         self._master: MasterContext = MasterContext(
             config=config,

@@ -47,20 +47,12 @@ def fleets(draw: st.DrawFn, size_min: int = 1, size_max: int = 9) -> list[Node]:
     return [worker(f"w{number}", draw(zones), draw(weights)) for number in range(size)]
 
 
-@given(fleets(), st.integers(0, HASH_SPACE - 1), st.integers(1, 5), st.randoms(use_true_random=False))
+@given(fleets(), st.integers(0, HASH_SPACE - 1))
 @MANY
-def test_preference_is_a_function_of_the_membership(
-    fleet: list[Node], position: int, count: int, random: object
-) -> None:
-    """The preference list ignores insertion order, has no duplicates, and prefers distinct zones."""
+def test_preference_is_a_function_of_the_membership(fleet: list[Node], position: int) -> None:
+    """The preferred worker does not depend on the order of the members."""
     members = [RingMember(node.id, node.zone, node.weight) for node in fleet]
-    ring, turned = Ring(members), Ring(reversed(members))
-    preferred = ring.preference(position, count)
-    assert preferred == turned.preference(position, count)
-    assert len(preferred) == len(set(preferred)) == min(count, len(fleet))
-    domain_of = {member.id: member.domain for member in members}
-    distinct = len({domain_of[name] for name in preferred})
-    assert distinct == min(len(preferred), len(set(domain_of.values())))
+    assert Ring(members).first(position, bool) == Ring(reversed(members)).first(position, bool)
 
 
 @given(fleets(), st.integers(1, 200), st.integers(1, 4))

@@ -35,21 +35,21 @@ class Column:
     """Whether to align cells to the right, as for numbers."""
 
 
-def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> str:
-    """Render a header and rows within `width` terminal cells."""
+def table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> str:
+    """Render a header and rows within `WIDTH` terminal cells."""
     columns = [replace(column, title=escape(column.title)) for column in columns]
     rows = [[safe(cell) for cell in row] for row in rows]
-    widths = _widths(columns, rows, width)
+    widths = _widths(columns, rows)
     if widths is None:
-        return _blocks(columns, rows, width)
+        return _blocks(columns, rows)
     return _render(columns, [[column.title for column in columns], *rows], widths)
 
 
-def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> str:
+def facts(pairs: Sequence[tuple[str, str]]) -> str:
     """Render name-value pairs, one per line, with the values aligned and wrapped."""
     pairs = [(escape(name), safe(value)) for name, value in pairs]
     name_width = max((cell_len(name) for name, _ in pairs), default=0)
-    value_width = max(WRAPPED_WIDTH_MIN, width - name_width - len(GAP))
+    value_width = max(WRAPPED_WIDTH_MIN, WIDTH - name_width - len(GAP))
     # An overlong word may be an ID or a path, so it widens its own row instead of being split.
     return join_lines(
         *(
@@ -59,12 +59,12 @@ def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> str:
     )
 
 
-def paragraph(text: str, first: str = "", width: int = WIDTH) -> str:
+def paragraph(text: str, first: str = "") -> str:
     """Wrap text between words, with `first` as a prefix and a matching hanging indent."""
     text, first = safe(text), escape(first)
     indent = " " * len(first)
     lines = textwrap.wrap(
-        text, width, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        text, WIDTH, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
     return join_lines(*lines)
 
@@ -73,12 +73,12 @@ def _longest_word(text: str) -> int:
     return max(map(cell_len, text.split()), default=0)
 
 
-def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> list[int] | None:
+def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> list[int] | None:
     """Choose column widths that split no word, or return None if there are none. rich alone would truncate."""
     cells = [[column.title, *(row[index] for row in rows)] for index, column in enumerate(columns)]
     natural = [max(map(cell_len, column)) for column in cells]
     longest_word = [_longest_word(" ".join(column)) for column in cells]
-    over = sum(natural) + len(GAP) * (len(columns) - 1) - width
+    over = sum(natural) + len(GAP) * (len(columns) - 1) - WIDTH
     # Shrink the widest column first, so that a short list stays on one line beside a long sentence.
     while over > 0:
         shrinkable = [
@@ -117,8 +117,6 @@ def _pad(column: Column, cell: str, width: int) -> str:
     return padding + cell if column.right else cell + padding
 
 
-def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> str:
+def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> str:
     titles = [column.title for column in columns]
-    return join_sections(*(facts(list(zip(titles, row, strict=True)), width) for row in rows)) or Block(
-        GAP.join(titles)
-    )
+    return join_sections(*(facts(list(zip(titles, row, strict=True))) for row in rows)) or Block(GAP.join(titles))

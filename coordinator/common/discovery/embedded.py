@@ -13,15 +13,12 @@ class EmbeddedDiscovery:
 
     def __init__(self, masters: tuple[MasterSettings, ...]) -> None:
         self._masters = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
-        self.registration: Registration | None = None
-        """The latest registration. It is not published."""
 
     async def start(self) -> None:
         """Do nothing: this backend has no background tasks."""
 
     async def stop(self) -> None:
-        """Clear the registration."""
-        self.registration = None
+        """Do nothing: nothing was registered."""
 
     def reload(self, config: ClusterConfig) -> None:
         """Do nothing, because this backend has no token."""
@@ -31,8 +28,7 @@ class EmbeddedDiscovery:
         return self._masters
 
     async def register(self, registration: Registration) -> None:
-        """Store the registration. The leader learns of workers through their sessions."""
-        self.registration = registration
+        """Do nothing: the leader learns of workers through their sessions."""
 
     def healthy(self, service: str) -> HealthySet:
         """Report health as unknown."""

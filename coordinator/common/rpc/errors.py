@@ -67,7 +67,6 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
 }
 # Treat a full disk like a full queue: a retry may succeed later or on another worker.
 _BY_NAME["StoreFull"] = errors.Overloaded
-_BY_NAME["ExpressionError"] = errors.InvalidRequest
 _NEVER_CONNECTED = "failed to connect to all addresses"
 """gRPC's message when it had no connection, which means that nothing was sent."""
 _WRITE_FAILED = "Internal error from Core"

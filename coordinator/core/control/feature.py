@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import cache
@@ -27,7 +26,6 @@ class LeaderContext:
     tokens: Tokens
     now: Monotonic
     wall: WallMs
-    rng: random.Random
     planning: Planning
 
 

@@ -141,7 +141,7 @@ class LeaderControl:
         )
         self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens, is_damped)
         moves = MoveControl(state, self._reports, tokens, now, stalls, self._membership.extra_s)
-        context = LeaderContext(state, config, tokens, now, wall, rng, planning)
+        context = LeaderContext(state, config, tokens, now, wall, planning)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
             Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),

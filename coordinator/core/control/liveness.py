@@ -25,8 +25,6 @@ class NodeLive:
     heartbeat_age_s: float | None
     """Seconds since its last heartbeat; None when there was none under this leader."""
     metrics: session_pb2.NodeMetrics
-    applied_generation: int
-    incarnation: str
 
 
 @dataclass(slots=True)
@@ -49,7 +47,6 @@ class LivenessRecord:
     heartbeat_at: Monotonic | None = None
     """When the last heartbeat of this session came."""
     metrics: session_pb2.NodeMetrics = field(default_factory=session_pb2.NodeMetrics)
-    applied_generation: int = 0
     goodbye: str | None = None
     """The reason in its Goodbye, if it sent one."""
     is_expiring: bool = False

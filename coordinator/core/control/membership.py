@@ -126,8 +126,6 @@ class Membership:
             connected=liveness.welcomed,
             heartbeat_age_s=None if liveness.heartbeat_at is None else now - liveness.heartbeat_at,
             metrics=liveness.metrics,
-            applied_generation=liveness.applied_generation,
-            incarnation=liveness.incarnation,
         )
 
     def sessions(self, now: Monotonic) -> dict[str, NodeLive]:
@@ -259,7 +257,6 @@ class Membership:
             granted_at=older.granted_at if older is not None else None,
             session=event.session,
             metrics=older.metrics if older is not None else session_pb2.NodeMetrics(),
-            applied_generation=event.hello.applied_generation,
             # The expiry may already be in the log, so keep the flag until the outcome is known.
             is_expiring=older is not None and same_process and older.is_expiring,
             wrong_suspicions=older.wrong_suspicions if older is not None and same_process else WrongSuspicions(),
@@ -274,7 +271,6 @@ class Membership:
         liveness = self._liveness[event.node_id]
         is_first = liveness.heartbeat_at is None
         liveness.last_seen_at = liveness.heartbeat_at = now
-        liveness.applied_generation = event.heartbeat.applied_generation
         liveness.metrics = event.heartbeat.metrics
         record = self._state.nodes.get(event.node_id)
         actions: list[Action] = []

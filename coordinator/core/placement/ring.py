@@ -67,16 +67,14 @@ class Ring:
 
     def __init__(self, members: Iterable[RingMember]) -> None:
         self.members = tuple(sorted(members))
-        self._by_id = {member.id: member for member in self.members}
-        if len(self._by_id) != len(self.members):
+        if len({member.id for member in self.members}) != len(self.members):
             raise ValueError("two members of a ring have the same id")
         for member in self.members:
             if not member.weight > 0:
                 raise ValueError(f"worker {member.id} has weight {member.weight}; the weight must be above 0")
-        per_weight = TOKENS_PER_WEIGHT
         weight_sum = fsum(member.weight for member in self.members)
-        self._per_weight = min(float(per_weight), TOKENS_MAX / weight_sum) if self.members else float(per_weight)
-        self._build([(member.id, max(1, round(member.weight * self._per_weight))) for member in self.members])
+        per_weight = min(TOKENS_PER_WEIGHT, TOKENS_MAX / weight_sum) if self.members else TOKENS_PER_WEIGHT
+        self._build([(member.id, max(1, round(member.weight * per_weight))) for member in self.members])
 
     def _build(self, counts: list[tuple[str, int]]) -> None:
         self._own = {member_id: _member_tokens(member_id, count) for member_id, count in counts}
@@ -94,8 +92,6 @@ class Ring:
         """Return a ring of only the given members, with their tokens unchanged."""
         ring = Ring.__new__(Ring)
         ring.members = tuple(member for member in self.members if member.id in ids)
-        ring._by_id = {member.id: member for member in ring.members}
-        ring._per_weight = self._per_weight
         ring._build([(member.id, len(self._own[member.id])) for member in ring.members])
         return ring
 
@@ -114,30 +110,3 @@ class Ring:
         own = self._own[member_id]
         index = bisect_left(own, position)
         return (own[index if index < len(own) else 0] - position) & HASH_MASK
-
-    def preference(self, position: int, count: int, is_open: Callable[[str], bool] | None = None) -> list[str]:
-        """Return up to `count` distinct workers in order of preference, using distinct failure domains first.
-
-        Workers for which `is_open` returns False are skipped.
-        """
-        chosen: list[str] = []
-        domains: set[str] = set()
-        fallbacks: list[str] = []
-        seen: set[str] = set()
-        start = bisect_left(self._tokens, position)
-        for index in chain(range(start, len(self._tokens)), range(start)):
-            if len(chosen) == count or len(seen) == len(self.members):
-                break
-            owner = self._owners[index]
-            if owner in seen:
-                continue
-            seen.add(owner)
-            if is_open is not None and not is_open(owner):
-                continue
-            domain = self._by_id[owner].domain
-            if domain in domains:
-                fallbacks.append(owner)
-            else:
-                domains.add(domain)
-                chosen.append(owner)
-        return (chosen + fallbacks)[:count]

@@ -60,11 +60,6 @@ class ShardMap:
     def __len__(self) -> int:
         return len(self._shards)
 
-    @property
-    def shards(self) -> tuple[Shard, ...]:
-        """The shards by ascending range."""
-        return tuple(self._shards)
-
     def locate(self, key_hash: int) -> Shard:
         """Return the shard that contains `key_hash`. Raises ValueError unless it is an unsigned 64-bit integer."""
         self._require_shards()

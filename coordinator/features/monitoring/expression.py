@@ -62,13 +62,6 @@ _COMPARISONS: dict[type, tuple[str, Callable[[float, float], bool], type]] = {
 }
 
 
-class ExpressionError(InvalidRequest):
-    """An expression is invalid."""
-
-    column = 1
-    """The position of the error, counted from 1."""
-
-
 class _Term(NamedTuple):
     evaluate: Callable[[Values, Window | None], Any]
     promql: str
@@ -114,7 +107,7 @@ class Expression:
 
 @lru_cache(maxsize=1024)
 def parse(text: str, scope: Scope | None = None) -> Expression:
-    """Parse a condition. Raises ExpressionError, also if a metric does not exist in `scope`."""
+    """Parse a condition. Raises InvalidRequest, also if a metric does not exist in `scope`."""
     return _Compiler(text, scope or "cluster").compile()
 
 
@@ -122,7 +115,7 @@ def check_expression(text: str, scope: Scope | None = None) -> str:
     """Return why a condition is invalid, or an empty string."""
     try:
         parse(text, scope)
-    except ExpressionError as error:
+    except InvalidRequest as error:
         return str(error)
     return ""
 
@@ -157,11 +150,9 @@ class _Compiler:
         self._numbers[match.start()] = float(match[1]), match[2]
         return "0".ljust(len(match[0]))
 
-    def _error(self, offset: int, problem: str) -> ExpressionError:
+    def _error(self, offset: int, problem: str) -> InvalidRequest:
         column = self._indent + offset + 1
-        error = ExpressionError(f"invalid expression {self._text[:TEXT_CHARS_MAX]!r} at column {column}: {problem}")
-        error.column = column
-        return error
+        return InvalidRequest(f"invalid expression {self._text[:TEXT_CHARS_MAX]!r} at column {column}: {problem}")
 
     def _condition(self, node: ast.expr, is_negated: bool) -> _Term:
         """Compile a condition. PromQL has no `not`, so negations move to the comparisons by De Morgan's laws."""

@@ -133,10 +133,6 @@ class SessionHub:
         """The number of open sessions."""
         return len(self._sessions)
 
-    def is_connected(self, node_id: str) -> bool:
-        """Return whether the worker has an open session."""
-        return node_id in self._numbers_by_node
-
     def node_id(self, number: int) -> str:
         """Return the worker of a session, or "" if it has ended."""
         session = self._sessions.get(number)

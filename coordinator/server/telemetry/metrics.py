@@ -33,7 +33,7 @@ STREAMS = frozenset({"Open", "Backup", "StreamEvents", "Watch", "ServerReflectio
 class MasterMetrics:
     """The metrics of one master. `/metrics` serves `registry`."""
 
-    def __init__(self, self_id: str, raft: RaftNode, hub: SessionHub) -> None:
+    def __init__(self, raft: RaftNode, hub: SessionHub) -> None:
         self.registry = CollectorRegistry()
         self._leader_changes = Counter(
             "coordinator_leader_changes", "Leader changes seen by this master.", registry=self.registry

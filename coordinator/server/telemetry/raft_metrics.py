@@ -31,7 +31,7 @@ Suggested alerts:
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.metrics_core import Metric
@@ -47,9 +47,8 @@ PREFIX = "coordinator_"
 class RaftMetrics(Collector):
     """Reads one master's Raft statistics at scrape time."""
 
-    def __init__(self, raft: RaftNode, wall_s: Callable[[], float] = time.time) -> None:
+    def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
-        self._wall_s = wall_s
 
     def describe(self) -> Iterable[Metric]:
         """Return nothing, which stops the registry from calling `collect` at registration."""
@@ -129,7 +128,7 @@ class RaftMetrics(Collector):
         yield _gauge("snapshot_index", "Last log index in the newest snapshot on disk, or 0.", snapshot.index)
         yield _gauge("snapshot_bytes", "Size of the newest snapshot on disk.", snapshot.size_bytes)
         if snapshot.index:
-            age_s = max(0.0, self._wall_s() - snapshot.state_unix_s)
+            age_s = max(0.0, time.time() - snapshot.state_unix_s)
             yield _gauge("snapshot_age_seconds", "Age of the newest log entry in the newest snapshot on disk.", age_s)
 
 

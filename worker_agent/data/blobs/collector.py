@@ -19,13 +19,12 @@ from contextlib import suppress
 
 from coordinator.api.v1.blob_pb2 import BlobHead, BlobHolder
 from coordinator.api.v1.state_pb2 import Item, Mutation
-from coordinator.common.model.errors import CoordinatorError, NotPrimary, VersionConflict
+from coordinator.common.model.errors import CoordinatorError, VersionConflict
 from coordinator.common.model.keys import BLOB_PREFIX
 from coordinator.features.blobs.layout import HEAD, HOLDER, TRASH
 from coordinator.features.blobs.reference import parse_reference
 from worker_agent.data.blobs.store import PAGE_ROWS, BlobRows
-from worker_agent.data.state.interface import HostedShard
-from worker_agent.data.storage.interface import Reader
+from worker_agent.data.state.interface import HostedShard, serving_reader
 
 INTERVAL_S_MAX = 60.0
 OWNERS_PER_PASS = 50
@@ -62,7 +61,7 @@ class BlobCollector:
         previous, self._skips = self._skips, {}
         for shard in self._shards():
             with suppress(CoordinatorError):
-                position = shard.shard_id, shard.epoch, _reader(shard).applied()
+                position = shard.shard_id, shard.epoch, serving_reader(shard).applied()
                 if (skips := previous.get(position, 0)) > 0:
                     self._skips[position] = skips - 1
                 else:
@@ -72,8 +71,8 @@ class BlobCollector:
     async def _collect_shard(self, shard: HostedShard) -> int:
         """Collect one shard, and return how many of its users have blobs."""
         after, count = "", 0
-        while owners := _reader(shard).users(after, PAGE_ROWS):
-            for owner in [each for each in owners if _reader(shard).keys(each, 1, BLOB_PREFIX)]:
+        while owners := serving_reader(shard).users(after, PAGE_ROWS):
+            for owner in [each for each in owners if serving_reader(shard).keys(each, 1, BLOB_PREFIX)]:
                 count += 1
                 with suppress(CoordinatorError):
                     await self._collect_owner(owner)
@@ -144,9 +143,3 @@ class BlobCollector:
         if tasks:
             stale += [tasks[index][0] for index in await self._released([holder for _, holder in tasks])]
         return stale
-
-
-def _reader(shard: HostedShard) -> Reader:
-    if not shard.is_serving or shard.restoring_from or shard.reader is None:
-        raise NotPrimary(f"shard {shard.shard_id} is not served here")
-    return shard.reader

@@ -24,14 +24,6 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.shard import Fork, Recovery
 from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
 
-# Re-exported storage types.
-from worker_agent.data.storage.interface import Reader as Reader
-from worker_agent.data.storage.interface import StateItem as StateItem
-from worker_agent.data.storage.interface import Store as Store
-from worker_agent.data.storage.interface import StoreFull as StoreFull
-from worker_agent.data.storage.interface import StoreStats as StoreStats
-from worker_agent.data.storage.interface import UserSize as UserSize
-
 # Assignments
 
 

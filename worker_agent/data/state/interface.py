@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.errors import CorruptData, NotPrimary
 from worker_agent.data.storage.interface import Reader
 
 
@@ -155,3 +155,10 @@ class ShardHost(Protocol):
         Changes count from this call, not from the `await`. Spurious wake-ups are allowed.
         """
         ...
+
+
+def serving_reader(shard: HostedShard) -> Reader:
+    """Return the reader of a shard that is served here and is not being restored. Raises NotPrimary otherwise."""
+    if not shard.is_serving or shard.restoring_from or shard.reader is None:
+        raise NotPrimary(f"shard {shard.shard_id} is not served here")
+    return shard.reader

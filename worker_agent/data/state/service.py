@@ -9,7 +9,6 @@ An instance's grant is checked on arrival, before the request is run or forwarde
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
@@ -54,7 +53,6 @@ DRAIN_TIMEOUT_S = 1.0
 EXECUTE_BYTES_MAX = 12 << 20
 """Size limit of an Execute response, below the 16 MiB message limit."""
 
-_log = logging.getLogger(__name__)
 
 Context = aio.ServicerContext[Any, Any]
 CheckGrant = Callable[[Any, str], None]

@@ -14,16 +14,15 @@ from coordinator.api.v1.session_pb2 import ShardStatsReport
 from coordinator.api.v1.state_pb2 import WriteRequest
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import key_hash
-from coordinator.common.model.errors import CoordinatorError, NotPrimary
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.ticks import next_tick
 from worker_agent.data.state.core import StateCore
-from worker_agent.data.state.interface import HostedShard, ShardHost
+from worker_agent.data.state.interface import HostedShard, ShardHost, serving_reader
 from worker_agent.data.state.limits import NEAR_SHARE, state_size, used_share
 from worker_agent.data.state.logs import read_totals
 from worker_agent.data.state.operations import request_deadline_s
 from worker_agent.data.state.routing import Scope
-from worker_agent.data.storage.interface import Reader
 
 INTERVAL_S = 1.0
 PAGE_USERS = 50
@@ -101,8 +100,8 @@ class Upkeep:
 
     async def _mark_users(self, shard: HostedShard) -> None:
         after = ""
-        while users := _reader(shard).users(after, PAGE_USERS):
-            reader, after = _reader(shard), users[-1]
+        while users := serving_reader(shard).users(after, PAGE_USERS):
+            reader, after = serving_reader(shard), users[-1]
             for user in users:
                 totals = read_totals(reader, user)
                 if totals is not None or used_share(reader.size(user), self._settings) >= NEAR_SHARE:
@@ -113,16 +112,10 @@ class Upkeep:
         near.pop(user, None)
         if user.startswith(SYSTEM_PREFIX):
             return
-        if (share := used_share(state_size(_reader(shard), user), self._settings)) >= NEAR_SHARE:
+        if (share := used_share(state_size(serving_reader(shard), user), self._settings)) >= NEAR_SHARE:
             near[user] = share
         for _ in range(SWEEPS_PER_PASS):  # A sweep that leaves trash marks the user again.
-            if (totals := read_totals(_reader(shard), user)) is None or not totals.trash_ranges:
+            if (totals := read_totals(serving_reader(shard), user)) is None or not totals.trash_ranges:
                 return
             scope = Scope(request_deadline_s(None), is_forwarded=True)
             await self._core.write(WriteRequest(user=user, sweeps_logs=True, include_hidden=True), scope)
-
-
-def _reader(shard: HostedShard) -> Reader:
-    if not shard.is_serving or shard.restoring_from or shard.reader is None:
-        raise NotPrimary(f"shard {shard.shard_id} is not served here")
-    return shard.reader

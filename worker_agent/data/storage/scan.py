@@ -33,10 +33,6 @@ SCRUB_BYTES = 4 << 20
 _TABLE_LOG = 3
 """Cursor tag for the log, used only by the scrub. The cursor's hash field holds a sequence."""
 
-_ENTRIES = (
-    "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user, key) > (?, ?, ?)"
-    " ORDER BY hash, user, key"
-)
 _REQUESTS = (
     "SELECT hash, user, request_id, version, time_ms, digest FROM requests WHERE (hash, user, request_id) > (?, ?, ?)"
     " ORDER BY hash, user, request_id"

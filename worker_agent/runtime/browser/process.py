@@ -18,6 +18,7 @@ from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.process.finder import is_alive
 from worker_agent.runtime.browser.navigation import block_files, proxy_settings
 from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.proxy import Proxy
@@ -99,7 +100,7 @@ class BrowserProcess:
     @property
     def has_lost_driver(self) -> bool:
         """Whether the driver has died, which Playwright does not report."""
-        return self._driver is not None and not _is_alive(self._driver)
+        return self._driver is not None and not is_alive(self._driver)
 
     async def close(self) -> None:
         """Ask the browser to exit, then kill whatever is left of it and wait for that to end."""
@@ -135,17 +136,10 @@ class BrowserProcess:
         return members
 
 
-def _is_alive(process: psutil.Process) -> bool:
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.Error:
-        return False
-
-
 def _kill(processes: set[psutil.Process]) -> None:
     for process in processes:
         with contextlib.suppress(psutil.Error):
             process.kill()
     deadline_s = time.monotonic() + CLOSE_TIMEOUT_S
-    while any(map(_is_alive, processes)) and time.monotonic() < deadline_s:
+    while any(map(is_alive, processes)) and time.monotonic() < deadline_s:
         time.sleep(0.01)

@@ -47,7 +47,7 @@ from coordinator.features.cron.launches.retries import (
 from coordinator.features.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
-from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
+from coordinator.features.cron.model import CronJob, Launch, LaunchState
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded
 from coordinator.features.cron.settings import CronSettings
@@ -69,7 +69,6 @@ class LaunchTracker:
     ) -> None:
         self._state = state
         self._dispatch_timeout_s = settings.dispatch_timeout_s
-        self._ahead_ms = COMMIT_AHEAD_MS
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
         """Pending proposals. The controller uses them to route ProposalEnded events."""
@@ -304,7 +303,7 @@ class LaunchTracker:
             return []
         actions: list[Action] = []
         if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
-            wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)
+            wait_ms = start_in_ms(launch, at.wall)
             tracked.dispatched_at = Monotonic(at.now + wait_ms / 1_000)
             actions.append(SendLaunch(launch.worker, launch, job.spec, wait_ms))
         self.timers.set(key, Monotonic(tracked.dispatched_at + self._dispatch_timeout_s))

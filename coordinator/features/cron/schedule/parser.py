@@ -85,11 +85,9 @@ class Schedule:
     Raises InvalidRequest if the expression or time zone is invalid.
     """
 
-    __slots__ = ("_found_s", "_searched_from_s", "expression", "rule", "time_zone")
+    __slots__ = ("_found_s", "_searched_from_s", "rule")
 
     def __init__(self, expression: str, time_zone: str) -> None:
-        self.expression = expression
-        self.time_zone = split_zone(expression)[0] or time_zone
         zone = load_zone(time_zone)
         try:
             self.rule: Rule = _parse(expression, zone)

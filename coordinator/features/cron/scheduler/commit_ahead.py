@@ -24,7 +24,7 @@ early launch.
 from __future__ import annotations
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.model import Launch, LaunchState
+from coordinator.features.cron.model import COMMIT_AHEAD_MS, Launch, LaunchState
 
 BATCH_WINDOW_MS = 100
 
@@ -34,11 +34,11 @@ def is_ahead(launch: Launch, wall: WallMs) -> bool:
     return launch.state is LaunchState.COMMITTED and launch.due_ms > wall
 
 
-def decide_at_ms(due_ms: WallMs, ahead_ms: int) -> WallMs:
+def decide_at_ms(due_ms: WallMs) -> WallMs:
     """Return the earliest time to commit a launch that is due at `due_ms`."""
-    return WallMs((due_ms - ahead_ms) // BATCH_WINDOW_MS * BATCH_WINDOW_MS) if ahead_ms else due_ms
+    return WallMs((due_ms - COMMIT_AHEAD_MS) // BATCH_WINDOW_MS * BATCH_WINDOW_MS)
 
 
-def start_in_ms(launch: Launch, wall: WallMs, ahead_ms: int) -> int:
+def start_in_ms(launch: Launch, wall: WallMs) -> int:
     """Return the start delay for a dispatch. It is capped in case the wall clock stepped back."""
-    return min(max(0, launch.due_ms - wall), ahead_ms + BATCH_WINDOW_MS)
+    return min(max(0, launch.due_ms - wall), COMMIT_AHEAD_MS + BATCH_WINDOW_MS)

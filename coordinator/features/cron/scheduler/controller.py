@@ -57,7 +57,7 @@ from coordinator.features.cron.launches.reports import Report
 from coordinator.features.cron.launches.retries import survives_loss
 from coordinator.features.cron.launches.tracker import RETRY_S, LaunchTracker
 from coordinator.features.cron.machine.tables import JOBS, JobChanged, LaunchChanged, LaunchKey
-from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, LaunchState
+from coordinator.features.cron.model import CronJob, LaunchState
 from coordinator.features.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.features.cron.scheduler import commands
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan
@@ -88,7 +88,6 @@ class CronControl:
     def __init__(self, state: State, settings: CronSettings, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
         self._state = state
         self._clocks = ClockMonitor(now, wall)
-        self._ahead_ms = COMMIT_AHEAD_MS
         self._in_flight: InFlight[str] = InFlight(tokens)
         self._launches = LaunchTracker(
             state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
@@ -329,7 +328,7 @@ class CronControl:
         self, at: Moment, job: CronJob, tracked: TrackedJob, due_ms: WallMs | None
     ) -> command_pb2.Command | None:
         """Return the command for an early commit, or None if it is too early or the launch is blocked."""
-        ahead_ms = None if due_ms is None else decide_at_ms(due_ms, self._ahead_ms)
+        ahead_ms = None if due_ms is None else decide_at_ms(due_ms)
         is_early = ahead_ms is None or at.wall < ahead_ms
         self._wake(job.id, tracked, ahead_ms if is_early else due_ms)
         if is_early or tracked.scheduled_ms is None or tracked.is_blocked or tracked.reserved_worker:

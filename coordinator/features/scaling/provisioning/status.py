@@ -27,7 +27,6 @@ class PoolStatus:
     """Serving workers that no provisioner started."""
     failures: int
     """Consecutive failed starts."""
-    retry_at_ms: int
     error: str
 
     @property
@@ -49,7 +48,6 @@ def pool_status(state: State, name: str) -> PoolStatus:
         replacing=tuple(row.id for row in rows if row.phase is Phase.READY and row.is_retiring),
         unmanaged=unmanaged_instances(state, name),
         failures=pool.failures,
-        retry_at_ms=pool.retry_unix_ms,
         error=pool.start_error or pool.provisioner_error,
     )
 

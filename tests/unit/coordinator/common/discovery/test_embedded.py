@@ -37,18 +37,6 @@ async def test_embedded_backend_reports_unknown_health() -> None:
     await discovery.stop()
 
 
-async def test_the_last_registration_is_kept_until_stop() -> None:
-    """A registration replaces the one before it and ends with the daemon."""
-    discovery = EmbeddedDiscovery(CONFIG.masters)
-    first = Registration("coordinator", "m1", "127.0.0.1:7101", "127.0.0.1:7201", tags=("follower",))
-    second = dataclasses.replace(first, tags=("leader",))
-    for registration in (first, second):
-        await discovery.register(registration)
-        assert discovery.registration == registration
-    await discovery.stop()
-    assert discovery.registration is None
-
-
 async def test_the_configuration_chooses_the_backend() -> None:
     """The two names give the two backends, any other is refused; a backend that never started can be stopped."""
     assert isinstance(make_discovery(CONFIG), EmbeddedDiscovery)

@@ -106,7 +106,7 @@ def test_a_new_worker_registers_is_welcomed_and_admitted_after_its_first_heartbe
     assert scene.tell(heartbeat(1, "w1", 2)) != []
     live = scene.membership.live("w1", scene.now)
     assert live is not None
-    assert (live.connected, live.heartbeat_age_s, live.applied_generation, live.incarnation) == (True, 0.0, 7, "1")
+    assert (live.connected, live.heartbeat_age_s) == (True, 0.0)
 
 
 def test_welcome_includes_the_lease_parameters() -> None:

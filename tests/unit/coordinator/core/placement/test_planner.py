@@ -235,7 +235,8 @@ def test_new_worker_gets_the_shards_the_ring_prefers() -> None:
     state = with_node(assigned(cluster(named(3), 256), PLANNER), worker("w4"))
     ring = PLANNER.get_ring(tuple(sorted(map(ring_member, state.nodes.values()))))
     moved = [state.shards[move.shard_id] for move in plan_of(state).moves if move.kind is MoveKind.BALANCE]
-    hits = sum("w4" in ring.preference(shard_position(shard.lo), 2) for shard in moved)
+    distances = [{name: ring.distance(shard_position(shard.lo), name) for name in state.nodes} for shard in moved]
+    hits = sum(each["w4"] in sorted(each.values())[:2] for each in distances)
     assert hits > 0.75 * len(moved)
 
 

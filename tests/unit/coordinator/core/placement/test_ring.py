@@ -16,19 +16,24 @@ def members(*weights: float, zones: str = "") -> list[RingMember]:
     return [RingMember(f"w{number}", zones[number : number + 1], weight) for number, weight in enumerate(weights)]
 
 
+def ranked(ring: Ring, position: int) -> list[str]:
+    """Return the workers of a ring, the nearest to a position first."""
+    return sorted((member.id for member in ring.members), key=lambda name: ring.distance(position, name))
+
+
 def test_ring_positions_are_stable_across_versions() -> None:
     """Positions and preferences are part of what masters of all versions must agree on."""
     ring = Ring(members(1, 1, 1, 1))
     assert name_position("loop_01") == 0x6B3F678A4C34E236
     assert shard_position(1 << 62) == 0xC41DA58624FD81ED
-    preferred = [ring.preference(name_position(f"loop_{number:02}"), 2) for number in range(1, 5)]
+    preferred = [ranked(ring, name_position(f"loop_{number:02}"))[:2] for number in range(1, 5)]
     assert preferred == [["w3", "w0"], ["w2", "w3"], ["w0", "w2"], ["w2", "w0"]]
 
 
 def test_shares_follow_the_weights() -> None:
     """A worker of twice the weight is first choice for about twice as many positions."""
     ring = Ring(members(1, 1, 2))
-    first = Counter(ring.preference(shard_position(number << 40), 1)[0] for number in range(20_000))
+    first = Counter(ranked(ring, shard_position(number << 40))[0] for number in range(20_000))
     assert 0.42 < first["w2"] / 20_000 < 0.58
 
 
@@ -38,34 +43,16 @@ def test_keys_move_only_to_the_new_worker() -> None:
     changed = 0
     for number in range(3_000):
         position = shard_position(number << 44)
-        old, new = before.preference(position, 1)[0], after.preference(position, 1)[0]
+        old, new = ranked(before, position)[0], ranked(after, position)[0]
         assert new in (old, "w3")
         changed += new != old
     assert 0.17 < changed / 3_000 < 0.33
-
-
-def test_preference_list_favors_distinct_zones() -> None:
-    """With two zones the second choice is in the other zone, the third wherever the ring says."""
-    ring = Ring(members(1, 1, 1, 1, zones="aaab"))
-    for number in range(200):
-        preferred = ring.preference(shard_position(number << 50), 3)
-        assert "w3" in preferred[:2]
-        assert len(set(preferred)) == 3
 
 
 def test_a_worker_without_a_zone_is_a_zone_of_its_own() -> None:
     """Workers without zones do not count as sharing one, nor with a zone of the same name as a worker."""
     assert RingMember("w1").domain != RingMember("w2").domain
     assert RingMember("w1").domain != RingMember("w2", zone="w1").domain
-
-
-def test_full_workers_are_skipped() -> None:
-    """Bounded loads: a full worker is skipped in favor of the next one."""
-    ring = Ring(members(1, 1, 1))
-    position = shard_position(7)
-    first, second, third = ring.preference(position, 3)
-    assert ring.preference(position, 3, lambda name: name != first) == [second, third]
-    assert ring.preference(position, 3, lambda name: False) == []
 
 
 def test_distance_agrees_with_the_walk() -> None:
@@ -83,7 +70,6 @@ def test_distance_agrees_with_the_walk() -> None:
 def test_empty_ring_returns_no_workers() -> None:
     """An empty ring returns no workers instead of raising."""
     ring = Ring([])
-    assert ring.preference(1, 2) == []
     assert ring.first(1, lambda name: True) is None
 
 

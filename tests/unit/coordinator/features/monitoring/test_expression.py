@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.features.monitoring.expression import ExpressionError, check_expression, parse
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.monitoring.expression import check_expression, parse
 
 
 @pytest.mark.parametrize(
@@ -83,7 +84,7 @@ def test_missing_data_is_neither_true_nor_false(text: str, expected: bool | None
     ],
 )
 def test_errors_have_a_position(text: str, column: int, message: str) -> None:
-    with pytest.raises(ExpressionError, match=f"at column {column}: .*{message}"):
+    with pytest.raises(InvalidRequest, match=f"at column {column}: .*{message}"):
         parse(text, "pool")
 
 
