@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from coordinator.features.scaling.autoscaling.settings import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
-from coordinator.features.scaling.autoscaling.simulation.model import Outcome, Workload, simulate_policy
+from coordinator.features.scaling.autoscaling.simulation.model import PolicyScore, Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 from tools.benchmarks.result import OURS, Emit
@@ -34,7 +34,7 @@ def compare(emit: Emit, trace: Trace, trace_name: str) -> None:
         emit(system, "size_changes", outcome.changes, "count", params)
 
 
-def _hpa_at_cost(trace: Trace, default: Outcome, instance_hours: float) -> Outcome:
+def _hpa_at_cost(trace: Trace, default: PolicyScore, instance_hours: float) -> PolicyScore:
     """Return the closest of a few HPA runs. Cost is roughly inversely proportional to the target."""
     settings, runs = SETTINGS, [default]
     while len(runs) < 6 and abs((ratio := runs[-1].instance_hours / instance_hours) - 1) > 0.002:
