@@ -128,3 +128,25 @@ async def test_a_cycle_of_unrelated_tasks_fails(app: App, size: int) -> None:
             with pytest.raises(TaskFailed, match="WaitCycle") as raised:
                 await tester.result(each)
             assert all(other in str(raised.value) for other in ids)
+
+
+async def test_a_cancellation_reaches_a_pipeline_item_and_a_child_in_another_pool(app: App) -> None:
+    @app.task
+    async def first(ctx: Context) -> int:
+        return 1
+
+    app.pipeline("chain", first, "collect")
+
+    @app.task
+    async def parent(ctx: Context) -> None:
+        await ctx.submit("collect")
+        await ctx.submit("chain")
+        await ctx.wait_for("never")
+
+    async with AppTester(app) as tester:
+        task_id = await tester.start(parent, user="ann")
+        tester.cancel(task_id)
+        assert len(tester.children) == 2
+        for each in (task_id, *tester.children):
+            with pytest.raises(TaskCancelled):
+                await tester.result(each)
