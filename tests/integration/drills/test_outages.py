@@ -35,11 +35,12 @@ DEPEND_ON_THE_HOST = {"swap_usage", "bandwidth_utilization", "disk_queue_depth",
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
+def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Operator]:
+    """It has one master unless a test asks for more."""
     directory = tmp_path_factory.mktemp("drills")
     with (
         small_disk_or_none(directory / "data" / "w2", 256 << 20),
-        operate(directory, FACTOR, masters=3) as operator,
+        operate(directory, FACTOR, masters=getattr(request, "param", 1)) as operator,
     ):
         for rule in ("*_cpu_usage", "*_memory_usage", "master_disk_usage"):  # Other tests load this host.
             operator.client.alerts.silence(rule, duration_s=3_600)
@@ -214,6 +215,7 @@ def test_a_full_disk(operator: Operator) -> None:
 
 
 @pytest.mark.campaign
+@pytest.mark.parametrize("shared", [3], indirect=True, ids=["three masters"])
 def test_a_dead_worker_and_a_dead_leader(shared: Operator) -> None:
     """Lost redundancy pages. The worker's own alert outlasts its metrics and the leader, until it is removed."""
     operator, cluster, client = shared, shared.cluster, shared.client

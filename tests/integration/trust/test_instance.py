@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -44,6 +43,7 @@ from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDU
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files, role_dns_name
 from coordinator.common.tls.credentials import Credentials, load
+from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import with_cross_user_instances
 from coordinator.features.auth.enrolment.join import join_cluster
@@ -51,6 +51,7 @@ from coordinator.features.tasks.model import task_hash
 from coordinator.features.tasks.waits import new_signal
 from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster, unique_name
+from tests.support.forking import ForkedDaemon
 from tests.support.hostile import Hostile, attach
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
@@ -62,6 +63,12 @@ from worker_agent.server import LINK_METHODS
 pytestmark = pytest.mark.full
 
 APP = "tests.support.apps.two_pools:app"
+
+
+class DaemonWithoutConfig(ForkedDaemon):
+    @property
+    def command(self) -> list[str]:
+        return [super().command[0], "--id", self.id, *self.arguments]
 
 
 @dataclass
@@ -89,26 +96,25 @@ class Joined:
             return next(view.node for view in client.nodes.list().nodes if view.node.id == self.id)
 
     @contextmanager
-    def running(self, *flags: str, **variables: str) -> Iterator[subprocess.Popen[bytes]]:
-        arguments = ["--id", self.id, "--join", self.cluster.config.masters[0].http_address, "--app", APP, *flags]
-        command = [sys.executable, "-m", "worker_agent.main", "--dir", str(self.directory), *arguments]
-        with (self.directory / "log").open("wb") as log:
-            process = subprocess.Popen(command, cwd=ROOT, env=os.environ | variables, stderr=log)
+    def running(self, *flags: str, **variables: str) -> Iterator[Daemon]:
+        daemon = DaemonWithoutConfig("worker-agent", self.id, self.directory, self.directory / "log")
+        master = self.cluster.config.masters[0].http_address
+        daemon.arguments = ("--dir", str(self.directory), "--join", master, "--app", APP, *flags)
+        with patch.dict(os.environ, variables, PYTHONPATH=str(ROOT)):
+            daemon.start()
         try:
-            yield process
+            yield daemon
         finally:
-            process.kill()
-            process.wait()
+            daemon.kill()
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        return with_cross_user_instances(
-            replace(config, tasks=replace(config.tasks, history_bytes_max=8 << 20)), ["trusted"]
-        )
+        tasks, placement = replace(config.tasks, history_bytes_max=8 << 20), replace(config.placement, shards=4)
+        return with_cross_user_instances(replace(config, tasks=tasks, placement=placement), ["trusted"])
 
-    with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=3, change=change) as cluster:
+    with Cluster(tmp_path_factory.mktemp("instances"), masters=1, workers=2, change=change) as cluster:
         cluster.start()
         cluster.wait_ready()
         cluster.client().state.put("bob", "k", b"secret")
@@ -199,8 +205,9 @@ def test_an_instance_gets_its_terms_and_runs_tasks(cluster: LocalCluster, instan
 def test_a_restart_with_other_settings_fails(cluster: LocalCluster, flags: Any, variables: Any) -> None:
     """The worker says which setting contradicts its token."""
     joined = Joined(cluster, f"restarted{len(flags)}").join(pools=["a"])
-    with joined.running(*flags, **variables) as process:
-        assert process.wait(WAIT_S) == 1
+    with joined.running(*flags, **variables) as daemon:
+        daemon.wait(WAIT_S)
+        assert daemon.exit_status == 1
     assert "but was admitted" in (joined.directory / "log").read_text()
 
 
@@ -497,7 +504,8 @@ def test_an_instances_status_breaks_no_balancer_or_listing(cluster: LocalCluster
 
 
 @pytest.mark.parametrize("user", ["mallory", ""])
-def test_random_frames_restart_no_owner(cluster: LocalCluster, thief: Joined, user: str) -> None:
+@pytest.mark.parametrize("rounds", [8, pytest.param(25, marks=pytest.mark.campaign)])
+def test_random_frames_restart_no_owner(cluster: LocalCluster, thief: Joined, user: str, rounds: int) -> None:
     """The `thief` fixture looks for internal errors. Whatever was stored can still be read."""
     client, name, rng = cluster.client(), thief.id, Random(user)
     texts = [
@@ -521,7 +529,7 @@ def test_random_frames_restart_no_owner(cluster: LocalCluster, thief: Joined, us
     addresses = {each: address_of(cluster, each) for each in cluster.worker_ids}
     with ExitStack() as stack:
         channels = {each: stack.enter_context(connect(at, thief.credentials)) for each, at in addresses.items()}
-        for _ in range(25):
+        for _ in range(rounds):
             task = client.tasks.submit(name, user=user, priority="P0")
             owner = [each.primary for each in client.shards.list().shards if each.lo <= task_hash(task.id)][-1]
             with attach(channels[owner], name, name, name) as hostile:
@@ -608,7 +616,7 @@ def test_operators_delete_definitions(cluster: LocalCluster, instance: Joined) -
 def test_revoked_daemons_may_not_act(cluster: LocalCluster, instance: Joined, tmp_path: Path) -> None:
     """Masters and shards refuse a revoked instance, shard worker or master."""
     master, worker = address_of(cluster, "m1"), address_of(cluster, "w1")
-    daemons = (instance.credentials, load(leaf_files(cluster.certificates, Role.WORKER, "w3")))
+    daemons = (instance.credentials, load(leaf_files(cluster.certificates, Role.WORKER, "w2")))
     for caller in (*daemons, certify(cluster, tmp_path, Role.MASTER, "m9")):
         cluster.client().access.revoke(caller.identity.role.value, caller.identity.id)
         for server, method in ((master, "ClusterService/GetStatus"), (worker, "TaskService/GetTask")):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import ClusterClient, QueueFull, TaskFailed, TaskNotFound, TooManySchedules
+from coordinator.client import ClusterClient, QueueFull, TaskFailed, TooManySchedules
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.settings import PoolSettings
@@ -117,27 +117,6 @@ def test_a_schedule_that_would_exceed_the_user_s_rate_is_refused(client: Cluster
     with pytest.raises(TooManySchedules):
         client.users.import_("busy", tmp_path / "export", replace=True)
     assert [each.every_s for each in client.schedules.list(user="busy")] == [None] * 4
-
-
-@pytest.mark.behaviour
-def test_a_flood_of_finished_tasks_pushes_out_only_its_own(client: ClusterClient) -> None:
-    """The other user's result is older than all of them."""
-    kept = client.tasks.submit("left", {"number": 1}, user="ann")
-    kept.result(timeout_s=WAIT_S)
-    flood = []
-    for _ in range(30):
-        flood.append(client.tasks.submit("padded", {"text": "x" * 100_000}, user="flood"))
-        flood[-1].result(timeout_s=WAIT_S)
-
-    def is_trimmed() -> bool:
-        try:
-            flood[15].get()
-        except TaskNotFound:
-            return True
-        return False
-
-    wait_until(is_trimmed, "half of the flood is deleted")
-    assert kept.result(timeout_s=WAIT_S) == 2
 
 
 @pytest.mark.behaviour

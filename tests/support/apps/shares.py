@@ -56,11 +56,6 @@ async def left(number: int) -> int:
     return number + 1
 
 
-@app.task(pool="stages")
-async def padded(text: str) -> str:
-    return text
-
-
 @app.task(pool="small")
 async def right(number: int) -> int:
     return number + 1

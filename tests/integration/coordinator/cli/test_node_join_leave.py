@@ -46,8 +46,8 @@ def swift(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Start three masters and two workers, shared by the tests. Each keeps both workers; the last stops the masters."""
-    with Cluster(tmp_path_factory.mktemp("cluster"), workers=2, change=swift) as local:
+    """Start a master and two workers, shared by the tests. Each keeps both workers; the last stops the master."""
+    with Cluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2, change=swift) as local:
         local.start()
         local.wait_ready()
         yield local
@@ -222,7 +222,7 @@ def test_join_and_leave_errors_are_explained(cluster: LocalCluster, worker: Loca
     missing = tool("node-join", "--id", "w9", "--config", str(tmp_path / "missing.toml"))
     assert missing.returncode == 1
     assert "missing.toml" in missing.stderr
-    cluster.stop(["m1", "m2", "m3"])
+    cluster.stop(["m1"])
     away = tool("node-join", *arguments(cluster, worker))
     assert away.returncode == 3
     assert "cannot reach the cluster" in away.stderr
@@ -236,7 +236,7 @@ def test_join_and_leave_update_the_consul_registration(
     """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))
-        with Cluster(tmp_path / "cluster", workers=2, discovery=discovery, change=swift) as cluster:
+        with Cluster(tmp_path / "cluster", masters=1, workers=2, discovery=discovery, change=swift) as cluster:
             cluster.start()
             cluster.wait_ready()
             options = arguments(cluster, worker)

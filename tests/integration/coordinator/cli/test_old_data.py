@@ -36,6 +36,7 @@ def test_an_old_data_directory_is_refused_and_kept(tmp_path: Path, daemon_id: st
     assert (directory / name).read_bytes() == (OLD / name).read_bytes()
 
 
+@pytest.mark.full
 def test_old_backups_and_exports_load_without_their_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """State and schedules continue, and the commands say how many tasks they skip."""
 

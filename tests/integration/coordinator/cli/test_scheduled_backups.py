@@ -35,7 +35,6 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.full
 
 KEY = pyrage.x25519.Identity.generate()
-PHOTO = os.urandom(17 << 20)
 
 
 def clusterctl(*arguments: object) -> Result:
@@ -64,7 +63,7 @@ def wait_for_backup(url: str) -> str:
     return wait_until(lambda: [b.name for b in Location(url).backups() if b.taken_unix_ms > now_ms], "a backup")[0]
 
 
-def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
+def check_recovery(old: LocalCluster, url: str, tmp_path: Path, photo: bytes) -> None:
     """The old operator's certificate works on the new cluster, which has the data, and runs no job unasked."""
     (key := tmp_path / "key").write_text(str(pyrage.x25519.Identity.generate()))
     new = tmp_path / "new"
@@ -88,7 +87,7 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path) -> None:
         config = load(served.config)
         assert config.backup == old.config.backup
         with ClusterClient([config.masters[0].grpc_address], credentials=old.credentials()) as client:
-            assert client.blobs.get("ann", "photo") == PHOTO
+            assert client.blobs.get("ann", "photo") == photo
             client.state.put("ann", "key", b"new")
             assert (tmp_path / "ticks").read_text() == ticks
             assert clusterctl("--config", served.config, "cron", "resume", "--all").exit_code == 0
@@ -104,7 +103,7 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
-        client.blobs.put("ann", "photo", PHOTO)
+        client.blobs.put("ann", "photo", photo := os.urandom(1 << 20))
         wait_until(lambda: any("backup failed" in each and url in each for each in client.status().problems), "told")
         wait_until(lambda: client.metrics.current()[""].get("backup_overdue") == 1, "the alert's condition holds")
         (tmp_path / "mount").mkdir()
@@ -116,7 +115,7 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
     *older, newest = (Path(url, backup.name) for backup in Location(url).backups())
     assert len(older) in (1, 2)
     assert b"PRIVATE KEY" not in newest.read_bytes()
-    check_recovery(cluster, url, tmp_path)
+    check_recovery(cluster, url, tmp_path, photo)
     shown = clusterctl("backup", "verify", newest, "--identity", tmp_path / "key", "-o", "json").output
     assert "authority.key" in shown
     assert len(shown) < 1_000
@@ -157,11 +156,11 @@ def test_backups_go_to_a_bucket(tmp_path: Path) -> None:
         with backing_up(tmp_path / "old", s3.url) as cluster:
             cluster.start()
             cluster.wait_ready()
-            cluster.client().blobs.put("ann", "photo", PHOTO)
+            cluster.client().blobs.put("ann", "photo", photo := os.urandom(17 << 20))  # Needs a multipart upload.
             first = wait_for_backup(s3.url)
             wait_until(lambda: f"blobs/{first}" not in s3.objects(), "the first is deleted")
         assert PASSWORD not in cluster.process("m1").log.read_text()
-        check_recovery(cluster, s3.url, tmp_path)
+        check_recovery(cluster, s3.url, tmp_path, photo)
         failed = clusterctl("backup", "recover", s3.url.replace(ENCODED_PASSWORD, "wrong-secret"), tmp_path / "other")
         assert "cannot list backups" in failed.output
         assert "wrong-secret" not in failed.output

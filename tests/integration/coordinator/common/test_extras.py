@@ -33,6 +33,7 @@ def test_callers_and_workers_import_only_their_own_libraries() -> None:
         ("worker", "coordinator.cli", "dev", "server"),
     ],
 )
+@pytest.mark.full
 def test_a_missing_extra_is_one_line_at_start_up(installed: str, package: str, argument: str, needed: str) -> None:
     """A master would otherwise notice only with its first alert or forecast."""
     done = run_with(installed, f"sys.argv[1:] = [{argument!r}]; from {package}.main import main; main()")

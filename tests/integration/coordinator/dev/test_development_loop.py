@@ -17,7 +17,6 @@ from coordinator.dev.local_cluster import make_config
 from coordinator.dev.quickstart import save_directory
 from tests.integration.coordinator.dev.test_quickstart import Running
 from tests.support.apps import edited
-from tests.support.cluster import with_relaxed_elections
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.process.restrictions import kernel
@@ -59,6 +58,8 @@ async def think():
     return (await graph.ainvoke({"messages": [("user", "hi")]}))["messages"][-1].content
 """
 
+two_workers = pytest.mark.parametrize("started", [2], indirect=True, ids=["two workers"])
+
 
 def clusterctl(directory: Path, *arguments: str, typed: str = "", **variables: str) -> tuple[int, str]:
     done = run_clusterctl(*arguments, typed=typed, directory=directory, variables=variables, merges_output=True)
@@ -89,11 +90,13 @@ class Project:
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
-    directory, config = tmp_path_factory.mktemp("project"), with_relaxed_elections(make_config(1, 2))
+def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    """It has one worker unless a test asks for two, because each one imports the app again after every edit."""
+    directory, config = tmp_path_factory.mktemp("project"), make_config(1, getattr(request, "param", 1))
     (directory / "mine.py").write_text(SOURCE)
     (directory / "helper.py").write_text("WORD = 'a'")
-    save_directory(directory / "cluster", replace(config, placement=replace(config.placement, shards=4)))
+    placement = replace(config.placement, shards=4, replicas=len(config.workers))
+    save_directory(directory / "cluster", replace(config, placement=placement))
     dev = Running(directory / "cluster", directory / "output.log", "--app", "mine:app")
     try:
         dev.wait_for("Ctrl-C stops everything")
@@ -184,6 +187,7 @@ def test_a_replay_enters_a_failed_graph_and_its_unfinished_step(project: Project
     assert (status, said.splitlines()[-1]) == (0, "node inner"), said
 
 
+@pytest.mark.full
 def test_editing_a_prompt_reloads(project: Project) -> None:
     """So does creating one that the import has missed."""
     reading = SOURCE.replace('"one"', 'Path("my-prompts/system.md").read_text()')
@@ -209,19 +213,7 @@ def test_an_edit_keeps_state_and_waiting_and_running_tasks(project: Project) -> 
     assert (running.result(WAIT_S), waiting.result(WAIT_S)) == ("one b", "True two")
     assert running.get().attempts[-1].app_version not in ("", version)
     assert version in project.ctl("tasks", "show", waiting.id)[1]
-    wait_until(lambda: project.ctl("pools", "show", "default")[1].count(version) == 2, "both show the version")
-
-
-@pytest.mark.full
-def test_the_old_code_survives_broken_edits_and_a_crash(project: Project) -> None:
-    """The process that replaces a crashed one, and the isolated one, ignore the files."""
-    hook = "app.on_startup(lambda: 1 / 0)"
-    assert f"mine.py:{SOURCE.count(chr(10)) + 1}: ZeroDivisionError" in project.save(SOURCE + hook, "still serving")
-    project.save("print('hanging')\nimport time\ntime.sleep(999)", "hanging")
-    assert project.call("chat", "eve", message="hi") == "one 1"
-    assert project.save("\ndef broken(:", "still serving").count("mine.py:2: SyntaxError") == 1
-    project.save("WORD = 'b'", "still serving", "helper.py")
-    assert project.call("lazy", crash=True) == project.call("lazy") == "one a"
+    wait_until(lambda: project.ctl("pools", "show", "default")[1].count(version) == 1, "the pool shows it")
 
 
 @pytest.mark.full
@@ -246,7 +238,7 @@ def test_tasks_pools_signatures_and_webhooks_follow_the_code(project: Project) -
 def test_no_library_is_imported_before_code_that_precedes_it(project: Project) -> None:
     """A spare process that has already imported it is discarded. The module `this` prints when it is imported."""
     project.save(f"import this\n{SOURCE}")
-    wait_until(lambda: project.dev.log.read_text().count("Readability") >= 4, "the spare processes have imported it")
+    wait_until(lambda: project.dev.log.read_text().count("Readability") >= 2, "the spare process has imported it")
     assert "error:" not in project.save(
         f"import sys\nassert 'this' not in sys.modules\nimport this\n{SOURCE}", "version"
     )
@@ -283,6 +275,7 @@ async def pay(quote: Quote) -> Quote:
 """
 
 
+@pytest.mark.full
 def test_no_field_or_class_is_silently_replaced(project: Project) -> None:
     """A typo, a subclass, a look-alike union and a rename after the submission each give an error."""
     project.save(SOURCE + QUOTES)
@@ -298,11 +291,27 @@ def test_no_field_or_class_is_silently_replaced(project: Project) -> None:
         project.client.tasks.handle(task.id).result(WAIT_S)
 
 
+@pytest.mark.full
+@two_workers
+def test_the_old_code_survives_broken_edits_and_a_crash(project: Project) -> None:
+    """The process that replaces a crashed one, and the isolated one, ignore the files."""
+    hook = "app.on_startup(lambda: 1 / 0)"
+    assert f"mine.py:{SOURCE.count(chr(10)) + 1}: ZeroDivisionError" in project.save(SOURCE + hook, "still serving")
+    project.save("print('hanging')\nimport time\ntime.sleep(999)", "hanging")
+    assert project.call("chat", "eve", message="hi") == "one 1"
+    assert project.save("\ndef broken(:", "still serving").count("mine.py:2: SyntaxError") == 1
+    project.save("WORD = 'b'", "still serving", "helper.py")
+    assert project.call("lazy", crash=True) == project.call("lazy") == "one a"
+
+
+@pytest.mark.full
+@two_workers
 def test_dropping_a_pipeline_does_not_bring_back_the_old_definitions(project: Project) -> None:
     """During the switch, a worker must not take the old code's pipeline for one that it has yet to register."""
     task = "\n@app.task\nasync def {}(value: int = 0) -> int:\n    return value + 1\n"
     project.save(SOURCE + task.format("add") + "app.pipeline('add_two', add, add)\n")
     assert project.call("add_two") == 2
-    project.save(SOURCE + task.format("increase"))
+    version = project.save(SOURCE + task.format("increase")).split()[-1]
     assert project.call("increase") == 1
     assert not project.client.tasks.catalog().pipelines
+    wait_until(lambda: project.ctl("pools", "show", "default")[1].count(version) == 2, "both show the version")

@@ -21,7 +21,7 @@ import pytest
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.loader import load
 from coordinator.common.model.errors import CoordinatorError, Refused
-from coordinator.dev.daemons import program
+from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
@@ -150,8 +150,9 @@ class Fleet:
 @pytest.mark.full
 @pytest.mark.cpu_bound
 @pytest.mark.timeout(5 * WAIT_S)
-def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path) -> None:
+def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No request fails while two machines join and the first is removed. Only a master's token admits a master."""
+    monkeypatch.setenv("CLUSTER__PLACEMENT__SHARDS", "8")  # The campaign has the default number.
     first, second, third = machines = [Served(tmp_path / host, host) for host in loopback_hosts(3)]
     with ExitStack() as stack:
         fleet = Fleet(machines, stack, detects_hosts=False)
@@ -171,8 +172,8 @@ def test_one_machine_grows_to_three_and_outlives_the_first(tmp_path: Path) -> No
         with fleet.load.phase("three machines"):
             fleet.join(third)
             fleet.expect(voters=3, masters=3, copies=3, survives=(1, 1))
-        command = [str(program("clusterctl")), "--config", str(third.config), "status"]
-        assert "1 failure (masters: 1, workers: 1); data has 3 copies" in subprocess.check_output(command, text=True)
+        status = run_clusterctl("--config", third.config, "status").stdout
+        assert "1 failure (masters: 1, workers: 1); data has 3 copies" in status
         wait_until(lambda: len(load(first.config).masters) == 3, "the first machine saves the masters")
         with fleet.load.phase("without the first"):
             fleet.remove(first)

@@ -11,10 +11,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coordinator.client import connect
 from coordinator.common.config.loader import load
 from coordinator.dev.check import STEPS
 from coordinator.dev.conversations import verify_history
@@ -85,7 +87,12 @@ class Running:
     def run_loop(self, job: str) -> None:
         """Trigger a job and wait until it succeeds."""
         self.json("cron", "trigger", job)
-        wait_until(lambda: "succeeded" in str(self.json("cron", "history", job)), f"{job} succeeds")
+        self.wait_for_success(job)
+
+    def wait_for_success(self, job: str) -> None:
+        """Poll with a client, because each clusterctl costs a process."""
+        with connect(config=self.directory / "cluster.toml") as client:
+            wait_until(lambda: "succeeded" in [each.state for each in client.cron.history(job_id=job).launches], job)
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Send a stop signal, wait, and return the exit status."""
@@ -97,8 +104,8 @@ class Running:
 @pytest.fixture
 def prepared(tmp_path: Path) -> Path:
     """Create a quickstart directory with two workers on free ports, as an earlier start would have left it."""
-    directory = tmp_path / "quickstart"
-    save_directory(directory, with_example_jobs(with_relaxed_elections(make_config(3, 2))))
+    directory, config = tmp_path / "quickstart", with_example_jobs(make_config(1, 2))
+    save_directory(directory, replace(config, placement=replace(config.placement, shards=4)))
     return directory
 
 
@@ -221,13 +228,13 @@ def test_port_in_use_gives_a_one_line_error(prepared: Path) -> None:
     """A port in use is reported before anything starts."""
     config = load_config(prepared, MARKER_NAME)
     assert config is not None
-    address = config.masters[1].peer_address
+    address = config.masters[0].peer_address
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", int(address.rpartition(":")[2])))
         listener.listen()
         done = run_quickstart("--dir", str(prepared))
     assert (done.returncode, done.stdout) == (1, "")
-    assert f"port in use: {address} (peer port of m2)" in done.stderr
+    assert f"port in use: {address} (peer port of m1)" in done.stderr
     assert done.stderr.count("\n") == 1
 
 
@@ -311,14 +318,10 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
     status = running.json("status")
     assert isinstance(status, dict)
     assert (status["shards"], status["nodes_by_state"], len(status["masters"])) == (64, {"active": 2}, 3)
-    give_up_at_s = time.monotonic() + WAIT_S
-    while True:
-        history = running.json("cron", "history", "hello")
-        assert isinstance(history, dict)
-        if [launch["state"] for launch in history["launches"]] == ["succeeded"]:
-            break
-        assert time.monotonic() < give_up_at_s, history
-    assert history["launches"][0]["output"] == "42\n"
+    running.wait_for_success("hello")
+    history = running.json("cron", "history", "hello")
+    assert isinstance(history, dict)
+    assert [(launch["state"], launch["output"]) for launch in history["launches"]] == [("succeeded", "42\n")]
     assert running.ctl("cron", "delete", "hello").returncode == 0
     split = running.json("shards", "split", "1")
     assert isinstance(split, dict)

@@ -23,6 +23,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, peer_pb2, session_pb2
+from coordinator.client import ClusterClient
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import load, open_channel
@@ -67,15 +68,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             assert "Traceback" not in said, said[said.index("Traceback") :][:2_000]
 
 
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
 @pytest.fixture(autouse=True)
-def unharmed(cluster: LocalCluster) -> Iterator[None]:
+def unharmed(cluster: LocalCluster, client: ClusterClient) -> Iterator[None]:
     """Check after each test that the leader and term are unchanged, a write succeeds, and memory stayed bounded."""
-    before = cluster.client().status()
+    before = client.status()
     memory = {master_id: resident_bytes(cluster, master_id) for master_id in cluster.master_ids}
     yield
-    after = cluster.client().status()
+    after = client.status()
     assert (after.leader_id, after.term) == (before.leader_id, before.term)
-    cluster.client().change_settings(rebalance_paused=True)
+    client.change_settings(rebalance_paused=True)
     for master_id, bytes_before in memory.items():
         assert resident_bytes(cluster, master_id) - bytes_before < GROWTH_BYTES_MAX, master_id
 
@@ -150,8 +156,9 @@ def test_garbage_on_the_peer_port_is_disconnected_and_logged(cluster: LocalClust
         stray[:-3] + b"\xff\xff\xff",
     ]
     names = []
+    where = peer_place(cluster)
     for opening in openings:
-        with socket.create_connection(peer_place(cluster)) as connection:
+        with socket.create_connection(where) as connection:
             names.append("{}:{}".format(*connection.getsockname()))
             connection.sendall(opening)
             assert is_closed(connection, WAIT_S), opening[:40]

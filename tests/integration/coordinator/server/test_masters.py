@@ -27,6 +27,7 @@ from coordinator.common.tls.certificates import Role
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, unique_name
 from tests.support.faults.freezing import freeze
+from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S, wait_until
 
 SHARDS = PlacementSettings().shards
@@ -41,10 +42,13 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield running
 
 
-def run_coordinator(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the daemon until it exits."""
-    command = [sys.executable, "-m", "coordinator.server.main", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+def run_master(cluster: LocalCluster, master_id: str, log: Path) -> tuple[int | None, str]:
+    """Run a master until it exits, and return its exit status and its output."""
+    log.unlink(missing_ok=True)
+    daemon = ForkedDaemon("coordinator", master_id, cluster.config_path, log)
+    daemon.start()
+    daemon.wait(WAIT_S)
+    return daemon.exit_status, log.read_text()
 
 
 def get_json(address: str) -> tuple[int, dict[str, Any]]:
@@ -265,34 +269,36 @@ def test_port_in_use_gives_a_one_line_error(tmp_path: Path) -> None:
     for address in (master.grpc_address, master.peer_address, master.http_address):
         host, _, port = address.rpartition(":")
         with socket.create_server((host, int(port))):
-            ended = run_coordinator("--config", str(cluster.config_path), "--id", "m1")
-        said = [line for line in ended.stderr.splitlines() if line.startswith("coordinator: ")]
-        assert ended.returncode == 1
+            status, output = run_master(cluster, "m1", tmp_path / "log")
+        said = [line for line in output.splitlines() if line.startswith("coordinator: ")]
+        assert status == 1
         assert len(said) == 1
         assert address in said[0]
-        assert "Traceback" not in ended.stderr
+        assert "Traceback" not in output
 
 
 @pytest.mark.full
 def test_unknown_id_error_lists_the_configured_ids(tmp_path: Path) -> None:
     """An unknown --id exits with status 1 and one line that lists the configured ids. Omitting it is a usage error."""
     cluster = Cluster(tmp_path, masters=3, workers=0)
-    ended = run_coordinator("--config", str(cluster.config_path), "--id", "m9")
-    assert ended.returncode == 1
-    assert len(ended.stderr.splitlines()) == 1
-    assert "m9" in ended.stderr
-    assert "m1, m2, m3" in ended.stderr
-    assert run_coordinator("--config", str(cluster.config_path)).returncode == 2
-    assert run_coordinator("--version").stdout.startswith("coordinator, version")
+    status, output = run_master(cluster, "m9", tmp_path / "log")
+    assert status == 1
+    assert len(output.splitlines()) == 1
+    assert "m9" in output
+    assert "m1, m2, m3" in output
+    command = [sys.executable, "-m", "coordinator.server.main"]
+    assert subprocess.call([*command, "--config", cluster.config_path], timeout=WAIT_S) == 2
+    assert subprocess.check_output([*command, "--version"], timeout=WAIT_S).startswith(b"coordinator, version")
 
 
-def test_a_second_daemon_on_the_same_directory_is_refused(shared_cluster: LocalCluster) -> None:
+def test_a_second_daemon_on_the_same_directory_is_refused(shared_cluster: LocalCluster, tmp_path: Path) -> None:
     """The directory lock is reported before the port conflict, and the error names the process that holds it."""
-    ended = run_coordinator("--config", str(shared_cluster.config_path), "--id", "m1")
-    assert ended.returncode == 1
-    assert f"in use by another daemon (process {shared_cluster.process('m1').process_id})" in ended.stderr
+    status, output = run_master(shared_cluster, "m1", tmp_path / "log")
+    assert status == 1
+    assert f"in use by another daemon (process {shared_cluster.process('m1').process_id})" in output
 
 
+@pytest.mark.full
 def test_sessions_of_real_workers(tmp_path: Path) -> None:
     """Two workers become active and send heartbeats. When the leader dies, their sessions move to its successor."""
     with Cluster(tmp_path, masters=3, workers=2) as cluster:

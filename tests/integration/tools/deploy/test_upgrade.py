@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import shutil
 import subprocess
 import sys
@@ -36,6 +37,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"this checkout lacks commit {BASELINE}; use a git clone with full history")
     subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+    compileall.compile_dir(directory, quiet=1)  # Otherwise all six daemons do it at the same time.
     return directory
 
 

@@ -1,4 +1,4 @@
-"""Every sample of the README and the guides runs as it is written, and runs again, on one `clusterctl dev`."""
+"""Every sample of the README and the guides runs as it is written, and runs again, on `clusterctl dev`."""
 
 import os
 import sys
@@ -34,14 +34,20 @@ GUIDES.sort(key=lambda page: any(each.file.endswith(".py") for each in samples(p
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None) -> Iterator[Reader]:
-    """A small quickstart on free ports, in a home directory of its own, with a scripted model."""
-    home, config, gateway = tmp_path_factory.mktemp("home"), make_config(1, 2), f"127.0.0.1:{free_ports(1)[0]}"
+def running(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None
+) -> Iterator[Reader]:
+    """A small quickstart on free ports, in a home directory of its own, with a scripted model.
+
+    It has one worker unless a test asks for more, because each one imports the app again after every edit.
+    """
+    home, gateway = tmp_path_factory.mktemp("home"), f"127.0.0.1:{free_ports(1)[0]}"
+    config = make_config(1, getattr(request, "param", 1))
     config = replace(
         config,
-        placement=replace(config.placement, shards=4),
+        placement=replace(config.placement, shards=4, replicas=len(config.workers)),
         browser=replace(config.browser, executable=str(chromium_binary)),
-        workers=(replace(config.workers[0], gateway_address=gateway), config.workers[1]),
+        workers=(replace(config.workers[0], gateway_address=gateway), *config.workers[1:]),
     )
     grpcurl = require_program(GRPCURL)
     with pytest.MonkeyPatch.context() as patch, scripted_model() as model:
@@ -86,8 +92,9 @@ def test_a_guide(reader: Reader, page: Path) -> None:
     reader.follow(samples(page), is_first=False)
 
 
+@pytest.mark.parametrize("running", [2], indirect=True, ids=["two workers"])
 def test_the_tutorial(reader: Reader) -> None:
-    """It comes last, because it kills a worker."""
+    """It kills a worker."""
     *steps, clean_up = samples(TUTORIAL)
     reader.follow(steps, is_first=True)
     reader.wait_for("ann has 4 notes")

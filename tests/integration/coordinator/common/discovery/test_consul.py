@@ -6,6 +6,7 @@ import asyncio
 import dataclasses
 import shutil
 import urllib.request
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,23 @@ from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.ports import free_ports
 from tests.support.servers.consul import MASTERS, asked, discovery_at, health_process, health_server, master, worker
 from tests.support.waiting import WAIT_S, eventually
+
+
+@pytest.fixture(scope="module")
+def shared_agent(tmp_path_factory: pytest.TempPathFactory, consul_binary: Path) -> Iterator[ConsulAgent]:
+    with ConsulAgent(tmp_path_factory.mktemp("consul"), binary=consul_binary) as running:
+        yield running
+
+
+@pytest.fixture
+async def agent(shared_agent: ConsulAgent) -> ConsulAgent:
+    """Return the agent once the services of the previous test have left its catalog."""
+
+    async def is_empty() -> bool:
+        return set(await asked(shared_agent, "/v1/catalog/services")) <= {"consul"}
+
+    await eventually("the catalog is empty", is_empty)
+    return shared_agent
 
 
 @pytest.mark.full

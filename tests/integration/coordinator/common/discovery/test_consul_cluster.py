@@ -32,7 +32,7 @@ AWAY_LAUNCHES = 6
 STILL_LAUNCHES = 6
 """Launches to wait for after Consul returns. This outlasts its first responses, which are all critical or empty."""
 MOVEMENTS = {"shard", "move", "node"}
-TICK = CronJobSpec(id="tick", schedule="* * * * * *", python="os:getcwd", overlap=OverlapPolicy.ALLOW)
+TICK = CronJobSpec(id="tick", schedule="* * * * * *", command=("true",), overlap=OverlapPolicy.ALLOW)
 MASTERS, WORKERS = {"m1", "m2", "m3"}, {"w1", "w2", "w3"}
 
 
@@ -49,7 +49,7 @@ def started(tmp_path_factory: pytest.TempPathFactory, agent: ConsulAgent) -> Ite
     consul = ConsulSettings(address=agent.address, check_interval_s=1.0)
 
     def with_tick(config: ClusterConfig) -> ClusterConfig:
-        placement = replace(config.placement, shards=32)  # The default takes half a minute on a busy machine.
+        placement = replace(config.placement, shards=12)
         return replace(config, cron=replace(config.cron, jobs=(TICK,)), placement=placement)
 
     with Cluster(

@@ -5,6 +5,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.ports import free_ports
 from tests.integration.coordinator.common.network.test_published_ports import Forwarder, doctor
@@ -12,6 +14,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.full
 def test_doctor_names_a_peer_port_that_the_other_workers_cannot_reach(tmp_path: Path) -> None:
     """The finding goes away when the port works again."""
     (port,) = free_ports(1)

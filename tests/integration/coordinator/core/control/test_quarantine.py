@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,11 +11,10 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.cluster import Cluster
+from tests.support.forking import run_clusterctl
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
-
-CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
@@ -58,13 +55,14 @@ def test_shard_that_crashes_workers_is_quarantined(tmp_path: Path) -> None:
             words = f"every primary lost within 600 s was serving this shard: {first}, {second}"
             assert words in quarantined.quarantine
             assert any(words in problem for problem in client.status().problems)
-            line = [CLUSTERCTL, "--config", str(cluster.config_path), "shards"]
+            line = ["--config", str(cluster.config_path), "shards"]
             number = str(quarantined.id)
-            shown = subprocess.run([*line, "show", number], capture_output=True, text=True, timeout=WAIT_S, check=True)
+            shown = run_clusterctl(*line, "show", number)
+            shown.check_returncode()
             assert words in shown.stdout
             assert not client.moves.list().moves
 
-            subprocess.run([*line, "release", number], capture_output=True, text=True, timeout=WAIT_S, check=True)
+            run_clusterctl(*line, "release", number).check_returncode()
             wait_until(lambda: shard().primary == third, "the third one serves")
             entry = state.get("ann", "name")
             assert entry is not None

@@ -104,6 +104,7 @@ async def test_shard_splits_and_merges_with_its_user_count(tmp_path: Path) -> No
         assert cluster.stop() == []
 
 
+@pytest.mark.full
 def test_membership_moves_shards(tmp_path: Path) -> None:
     """Adding a worker, changing its weight and draining it each trigger moves, which all complete."""
 

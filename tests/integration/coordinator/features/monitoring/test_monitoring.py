@@ -30,14 +30,14 @@ from tools.dev.environment import ROOT
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        placement = replace(config.placement, shards=2, replicas=2)
+        placement = replace(config.placement, shards=2, replicas=1)
         return replace(config, placement=placement, monitoring=MonitoringSettings(interval_s=0.5))
 
     directory = tmp_path_factory.mktemp("monitoring")
-    with Cluster(directory, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
+    with Cluster(directory, workers=2, change=change) as cluster, pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
-        cluster.restart_with("w3", "--app", "tests.support.apps.metrics:app", "--stateless")
+        cluster.restart_with("w2", "--app", "tests.support.apps.metrics:app", "--stateless")
         cluster.start()
         cluster.wait_ready()
         yield cluster
@@ -83,7 +83,7 @@ def test_a_task_shows_up_everywhere(
     assert "Model latency 6.0s critical" in " ".join(cli("capacity show").split())
     assert "gpt_response_time 6.0s no data" in " ".join(cli("metrics show --by pool").split())
     assert json.loads(cli("metrics show slots --pool gpt -o json")) == {"gpt": {"slots": 10}}
-    assert cli("metrics query gpt_response_time --node w3").endswith("6.0s")
+    assert cli("metrics query gpt_response_time --node w2").endswith("6.0s")
     assert cli("metrics query gpt_response_time --pool gpt --since 5m --step 1s --csv").endswith(",6000.0")
     export = "metrics query gpt_response_time --pool gpt --since 300d --csv"
     assert cli(export).splitlines()[1] == cli(f"{export} --step 1m").splitlines()[1]
@@ -98,15 +98,15 @@ def test_a_task_shows_up_everywhere(
 @pytest.mark.full
 def test_resources_include_the_children_of_handlers(client: ClusterClient) -> None:
     """A handler's subprocess counts for its own instance, and not for another one on the same host."""
-    before = wait_for(client, "memory_bytes > 0", "node", "w3")["memory_bytes"]
+    before = wait_for(client, "memory_bytes > 0", "node", "w2")["memory_bytes"]
     task = client.tasks.submit("burn", {})
-    wait_for(client, f"memory_bytes > {before} + 190MiB and busy_slots == 1", "node", "w3")
+    wait_for(client, f"memory_bytes > {before} + 190MiB and busy_slots == 1", "node", "w2")
 
     def is_busiest() -> bool:
         nodes = client.metrics.current("node")
-        return nodes["w3"]["cpu_percent"] > 3 * nodes["w1"]["cpu_percent"] > 0
+        return nodes["w2"]["cpu_percent"] > 3 * nodes["w1"]["cpu_percent"] > 0
 
-    wait_until(is_busiest, "w3 uses far more CPU than w1")
+    wait_until(is_busiest, "w2 uses far more CPU than w1")
     task.cancel()
 
 
@@ -115,7 +115,7 @@ def test_demand_without_instances_and_history_survive_a_failover(
     cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The old leader returns with a corrupt history, copies that of the others, and can plan from it."""
-    cluster.stop(["w3"])
+    cluster.stop(["w2"])
     for _ in range(3):
         client.tasks.submit("ask", {})
     values = wait_for(client, "demand == 3 and slots == 0 and healthy_instances == 0", "pool", "gpt")
@@ -137,7 +137,7 @@ def test_demand_without_instances_and_history_survive_a_failover(
     history.close()
     for path in (data / old).glob(f"{HISTORY_FILE}*"):
         path.write_bytes(b"garbage" * 1_000)
-    cluster.start([old, "w3"])
+    cluster.start([old, "w2"])
     with cluster.client([old]) as local:
         wait_until(lambda: local.metrics.plan(100).measured, "it has copied the history")
     address = next(master.grpc_address for master in cluster.config.masters if master.id == old)

@@ -58,6 +58,9 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
             primaries = {shard.primary for shard in cluster.client().shards.list().shards}
             assert primaries == {"w2"}
             ballast.unlink()
+            await asyncio.to_thread(wait_until, lambda: "cannot write to" not in problems_of(cluster), "w1 can write")
+            # The old leader would avoid w1 for AVOID_S, which the unit tests of the balancer check.
+            await asyncio.to_thread(cluster.restart, "m1")
             await asyncio.to_thread(
                 wait_until, lambda: serves_again(cluster), "w1 is primary of some again", AVOID_S + WAIT_S
             )
@@ -69,10 +72,12 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
 
 def problems_of(cluster: LocalCluster) -> str:
     """Return the warnings of `clusterctl status`."""
-    return "; ".join(cluster.client().status().problems)
+    with cluster.client() as client:
+        return "; ".join(client.status().problems)
 
 
 def serves_again(cluster: LocalCluster) -> bool:
     """Return whether every shard has two in-sync replicas and w1 is the primary of at least one."""
-    shards = cluster.client().shards.list().shards
+    with cluster.client() as client:
+        shards = client.shards.list().shards
     return all(len(shard.in_sync) == 2 for shard in shards) and any(shard.primary == "w1" for shard in shards)

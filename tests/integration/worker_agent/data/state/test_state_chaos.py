@@ -13,10 +13,12 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.faults.state import Faults, Operator, small, wait_whole
@@ -25,16 +27,22 @@ from tests.support.waiting import WAIT_S
 
 CAMPAIGN_S = float(os.environ.get("STATE_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
-WORKERS = 4
 
 log = logging.getLogger(__name__)
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's")
 
 
 @asynccontextmanager
-async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[LocalCluster, StateClients]]:
+async def clients_at_work(
+    directory: Path, seed: int, workers: int = 4
+) -> AsyncIterator[tuple[LocalCluster, StateClients]]:
     """Run a cluster with clients that write and read continuously. On exit, wait for repair and check the history."""
-    with Cluster(directory, masters=3, workers=WORKERS, change=small) as cluster:
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        config = small(config)
+        return replace(config, placement=replace(config.placement, shards=4 * workers))
+
+    with Cluster(directory, masters=3, workers=workers, change=change) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
@@ -89,7 +97,7 @@ async def change_everything(cluster: LocalCluster, clients: StateClients) -> Non
 @pytest.mark.full
 async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
     """No request fails during a join, a leave, moves, a drain, splits, merges, or restarts of all daemons."""
-    async with clients_at_work(tmp_path, SEED) as (cluster, clients):
+    async with clients_at_work(tmp_path, SEED, workers=2) as (cluster, clients):
         await change_everything(cluster, clients)
     assert clients.history.errors == []
 

@@ -35,6 +35,7 @@ async def test_email() -> None:
     assert any("cpu_percent=99" in str(part.get_payload(decode=True)) for part in mail.walk())
 
 
+@pytest.mark.full
 async def test_slack(webhook: Webhook) -> None:
     """The message is posted to Slack's incoming webhook."""
     assert await send(SLACK + "?verify=no", "prod", FIRING) == ""
@@ -43,6 +44,7 @@ async def test_slack(webhook: Webhook) -> None:
     assert (post["attachments"][0]["title"], post["attachments"][0]["text"]) == ("[prod] CRITICAL: hot", FIRING.body)
 
 
+@pytest.mark.full
 async def test_pagerduty(webhook: Webhook) -> None:
     """A long message fits PagerDuty's limit, and the resolved message closes the same incident."""
     long = Notification(rule="hot", severity="critical", title="CRITICAL: hot", body="x" * 2_000)
@@ -83,6 +85,7 @@ async def test_a_slow_webhook_is_a_success(webhook: Webhook) -> None:
     assert await send(webhook.url, "prod", FIRING) == ""
 
 
+@pytest.mark.full
 async def test_a_hung_sender_is_killed() -> None:
     """A timeout or the end of a leader's term ends the attempt and closes its connection."""
     loop = asyncio.get_running_loop()
