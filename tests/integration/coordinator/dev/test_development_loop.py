@@ -249,8 +249,14 @@ def test_no_library_is_imported_before_code_that_precedes_it(project: Project) -
     [
         (["debug", "--args", '{"number": 4}'], "p number * 11\nc\n", 0, "(Pdb) 44\n(Pdb) 0.25\n"),
         (["chat", "--user", "ann", "--args", '{"message": "pay"}'], "y\n", 0, "waits for approval.\nTrue one\n"),
-        (["turn", "--user", "ann", "--message", "hi", "--args", '{"word": "a"}'], "", 0, "a 1 in main\n"),
-        (["approve"], "", 1, "error: the input ended"),
+        pytest.param(
+            ["turn", "--user", "ann", "--message", "hi", "--args", '{"word": "a"}'],
+            "",
+            0,
+            "a 1 in main\n",
+            marks=pytest.mark.full,
+        ),
+        pytest.param(["approve"], "", 1, "error: the input ended", marks=pytest.mark.full),
     ],
 )
 def test_run_needs_no_cluster(tmp_path: Path, arguments: list[str], typed: str, status: int, expected: str) -> None:

@@ -163,8 +163,22 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
     return replace(config, placement=placement, blobs=replace(config.blobs, grace_s=2.0))
 
 
-def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(tmp_path: Path) -> None:
+SMALLER_LIMITS = """
+from coordinator.common.model import shard
+shard.SPLIT_BYTES //= {0}
+from coordinator.core.control.shards import split_merge
+split_merge.SPLIT_BYTES_MAX //= {0}
+"""
+
+
+@pytest.mark.parametrize("divisor", [4, pytest.param(1, marks=pytest.mark.campaign)], ids=["quarter", "real size"])
+def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, divisor: int
+) -> None:
     """Two splits leave a large user alone, and `status` names that user once the shard is oversized."""
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(SMALLER_LIMITS.format(divisor))
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
     with Cluster(tmp_path, masters=1, workers=1, change=one_shard) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -172,13 +186,13 @@ def test_a_shard_is_split_by_size_and_deleted_blobs_return_their_space(tmp_path:
         users = sorted(map("user-{}".format, range(5)), key=key_hash)
         for user in users:
             client.state.put(user, "small", b"value")
-        client.blobs.put(large := users[2], "first", os.urandom(130 << 20))
+        client.blobs.put(large := users[2], "first", os.urandom((130 << 20) // divisor))
         wait_until(lambda: len({client.users.show(user).shard_id for user in users}) == 3, "the large user is alone")
-        client.blobs.put(large, "second", os.urandom(130 << 20))
+        client.blobs.put(large, "second", os.urandom((130 << 20) // divisor))
         wait_until(lambda: f"of user {large!r}: one user cannot" in " ".join(client.status().problems), "status tells")
         client.blobs.delete(large, "first")
         path = tmp_path / "data" / "w1" / "shards" / f"{client.users.show(large).shard_id}.sqlite"
-        wait_until(lambda: path.stat().st_size < 220 << 20, "the file has shrunk")
+        wait_until(lambda: path.stat().st_size < (220 << 20) // divisor, "the file has shrunk")
         assert all(client.state.get(user, "small") for user in users)
 
 
