@@ -45,7 +45,7 @@ class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class CodeSnapshot:
     """One version of an app's code. See pinning.py."""
 
     version: str
@@ -57,7 +57,7 @@ class Snapshot:
     """Opaque to the worker, which must not parse what application code has written."""
 
 
-class TakeSnapshot(Request[Snapshot]):
+class TakeSnapshot(Request[CodeSnapshot]):
     """Return the code that the process runs."""
 
 
@@ -65,7 +65,7 @@ class Start(Request[None]):
     """Run the startup hooks."""
 
 
-class Run(Request[tuple[RunResult, bool]]):
+class RunAttempt(Request[tuple[RunResult, bool]]):
     """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""
 
     number: int
@@ -164,7 +164,7 @@ Command: TypeAlias = (
     Load
     | TakeSnapshot
     | Start
-    | Run
+    | RunAttempt
     | Cancel
     | OutOfTime
     | AnnounceMessage

@@ -60,16 +60,16 @@ from worker_agent.session.interface import (
     End,
     Event,
     FindMasters,
-    Launch,
     MastersFound,
     Phase,
     Received,
     ReportsReady,
+    RunLaunch,
     Send,
     SendHeartbeat,
+    SessionOutput,
     SessionTimeouts,
     SetClock,
-    Step,
     StopLaunch,
     StopRequested,
     StreamEnded,
@@ -225,7 +225,7 @@ class WorkerSession:
 
     # Inputs
 
-    def on_event(self, now: Monotonic, event: Event) -> Step:
+    def on_event(self, now: Monotonic, event: Event) -> SessionOutput:
         """Handle an event."""
         self._abort_runs(self._lease.poll_expired(now))
         match event:
@@ -255,7 +255,7 @@ class WorkerSession:
                 assert_never(event)
         return self._step()
 
-    def on_advance(self, now: Monotonic) -> Step:
+    def on_advance(self, now: Monotonic) -> SessionOutput:
         """Handle expired timers."""
         self._abort_runs(self._lease.poll_expired(now))
         if self._deadline is not None and now >= self._deadline:
@@ -281,9 +281,9 @@ class WorkerSession:
                     assert_never(self._phase)
         return self._step()
 
-    def _step(self) -> Step:
+    def _step(self) -> SessionOutput:
         actions, self._actions = tuple(self._actions), []
-        return Step(actions, self._lease.next_wake(self._deadline))
+        return SessionOutput(actions, self._lease.next_wake(self._deadline))
 
     def _abort_runs(self, has_lease_ended: bool, reason: str = "the session lease ended") -> None:
         if has_lease_ended:
@@ -385,7 +385,7 @@ class WorkerSession:
             self._on_assignment(response.assignment)
         elif self._phase is Phase.OPEN and kind == "launch_dispatch":
             if self.has_lease(now):
-                self._actions.append(Launch(response.launch_dispatch))
+                self._actions.append(RunLaunch(response.launch_dispatch))
             else:
                 self._held_dispatches.append(response.launch_dispatch)
         elif kind is not None:
@@ -446,7 +446,7 @@ class WorkerSession:
         self._timeouts.clear()
         self._was_granted = True
         if self.has_lease(now):
-            self._actions.extend(Launch(dispatch) for dispatch in self._held_dispatches)
+            self._actions.extend(RunLaunch(dispatch) for dispatch in self._held_dispatches)
             self._held_dispatches = []
 
     def _on_assignment(self, assignment: session_pb2.Assignment) -> None:

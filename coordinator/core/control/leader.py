@@ -34,12 +34,12 @@ from coordinator.core.control.interface import (
     LaunchReported,
     PlanReady,
     ProposalEnded,
+    Reaction,
     ReplicasReported,
     SendAssignment,
     SessionClosed,
     SessionOpened,
     StatsReported,
-    Step,
     Tokens,
 )
 from coordinator.core.control.liveness import NodeLive
@@ -47,12 +47,12 @@ from coordinator.core.control.membership import Membership
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.shards.balance import BalanceControl
 from coordinator.core.control.shards.copies import CopyControl
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.memory_pressure import MemoryPressureControl
 from coordinator.core.control.shards.moves import MoveControl
 from coordinator.core.control.shards.replicas import ReplicaControl
 from coordinator.core.control.shards.reports import FailoverHints, Reports
 from coordinator.core.control.shards.split_merge import SplitMergeControl
-from coordinator.core.control.shards.stalls import Stalls
 from coordinator.core.control.shards.stats import CopyProgress, CorruptCopy, StatsTracker
 from coordinator.core.control.shards.throttle import MoveThrottle
 from coordinator.core.control.timers import earliest
@@ -110,7 +110,7 @@ class LeaderControl:
         planning = planning or InlinePlanning(Planner(config.placement))
         is_damped = self._membership.damping.is_active
         self._connectivity = Connectivity(self._membership.responsive)
-        stalls = Stalls(lambda now: self._connectivity.avoided(now, self._state))
+        stalls = FailedCopies(lambda now: self._connectivity.avoided(now, self._state))
         self._memory_pressure = memory_pressure = MemoryPressureControl(
             state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
         )
@@ -213,7 +213,7 @@ class LeaderControl:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         self._now = now
         actions: list[Action] = []
@@ -237,7 +237,7 @@ class LeaderControl:
                 actions += self._memory_pressure.fail_over(now, event.node_id)
         return self._finish(now, wall, actions)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         self._now = now
         actions: list[Action] = []
@@ -268,11 +268,11 @@ class LeaderControl:
         for controller in self._subscribers.get(type(event), ()):
             self._collect(actions, controller, controller.on_event(now, wall, event))
 
-    def _collect(self, actions: list[Action], controller: Controller, step: Step) -> None:
+    def _collect(self, actions: list[Action], controller: Controller, step: Reaction) -> None:
         actions += step.actions
         self._wakes[controller] = step.next_wake
 
-    def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Step:
+    def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Reaction:
         for opened in self._membership.take_welcomed():
             self._unsent.add(opened.hello.node.id)
             self._urgent.add(opened.hello.node.id)
@@ -283,7 +283,7 @@ class LeaderControl:
         dispatches = [action for action in actions if isinstance(action, Dispatch)]
         first = [action for action in actions if not isinstance(action, Dispatch)]
         deliverable = [dispatch for dispatch in dispatches if self._membership.session_of(dispatch.node_id) is not None]
-        return Step((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
+        return Reaction((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
 
     def _send_assignments(self, now: Monotonic) -> tuple[list[Action], Monotonic | None]:
         """Return the assignments that are due, and the time at which the next one is.

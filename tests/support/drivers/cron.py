@@ -19,13 +19,13 @@ from coordinator.core.control.interface import (
     LaunchReported,
     ProposalEnded,
     Propose,
+    Reaction,
     SendToNode,
     SessionClosed,
     SessionOpened,
-    Step,
     Tokens,
 )
-from coordinator.core.control.timers import Batcher
+from coordinator.core.control.timers import SubjectBatcher
 from coordinator.core.machine.machine import apply
 from coordinator.core.machine.state import Change, State
 from coordinator.core.machine.validate import validate, validate_step
@@ -124,7 +124,7 @@ class CronHarness:
             for module in ("scheduler.controller", "launches.tracker"):
                 patch.setattr(f"coordinator.features.cron.{module}.COMMIT_AHEAD_MS", round(commit_ahead_s * 1_000))
             self.control = CronControl(self.state, settings, Tokens(), now, wall)
-        self.control._reported = Batcher(self.report_gather_s)
+        self.control._reported = SubjectBatcher(self.report_gather_s)
         self.advance(0)
 
     def feed(self, event: Event) -> None:
@@ -162,7 +162,7 @@ class CronHarness:
         self.state = transition.state
         self.feed(Applied(transition.state, transition.changes))
 
-    def _do(self, step: Step) -> None:
+    def _do(self, step: Reaction) -> None:
         self.wake = step.next_wake
         for action in step.actions:
             self._act(action)

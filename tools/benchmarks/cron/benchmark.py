@@ -11,7 +11,7 @@ process; ours start a minimal process (ours.py). Every run records its own start
 - `missed`, `doubled`: due times in these windows with no start, and duplicate starts.
 - `launches_per_s`: the peak start rate, adding jobs until the system falls behind. `played`: fake workers only report,
   so the leader is the bottleneck; the rate counts dispatches sent after the commit.
-- `processor_ms_per_launch`: CPU time of the leader, followers and workers above their idle usage (ours only).
+- `cpu_ms_per_launch`: CPU time of the leader, followers and workers above their idle usage (ours only).
 - `first_launch_after_failover_s`: time from kill -9 of the leader to the first start that its successor committed.
   Launches that the old leader committed in advance still start on time, so only runs beyond that half second are late.
 
@@ -33,7 +33,7 @@ from tools.benchmarks.cron import apscheduler_peer
 from tools.benchmarks.cron.celery_peer import CelerySystem
 from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.cron.ours import OurCron, job_id, small, spec
-from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, Run, account, first_after_s, most_per_s, per_s
+from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, JobStart, account, first_after_s, most_per_s, per_s
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.dev.debian_package import PackageError
 
@@ -163,7 +163,7 @@ def _emit_cpu(
     followers = sum(used_s[master_id] for master_id in system.cluster.master_ids if master_id != leader)
     for of, used in (("leader", used_s[leader]), ("two followers", followers), ("three workers", workers)):
         params: Params = {"jobs": size.jobs, "start": start, "of": of}
-        emit(OURS, "processor_ms_per_launch", used * 1_000 / (size.jobs * size.seconds), "ms", params)
+        emit(OURS, "cpu_ms_per_launch", used * 1_000 / (size.jobs * size.seconds), "ms", params)
 
 
 def _our_failovers(emit: Emit, size: Size, directory: Path) -> None:
@@ -242,7 +242,7 @@ def _apscheduler(emit: Emit, size: Size) -> None:
         emit(system, "launches_per_s", rate, "1/s", {"workers": "real"})
 
 
-def _rate_of(measure: Callable[[str, int, float], list[Run]], jobs: int, seconds: float) -> float:
+def _rate_of(measure: Callable[[str, int, float], list[JobStart]], jobs: int, seconds: float) -> float:
     """Return the starts per second with `jobs` once-per-second jobs."""
     runs = measure("spread", jobs, seconds)
     first_s, last_s = apscheduler_peer.window_of(runs, round(seconds))
@@ -259,8 +259,8 @@ def _celery(emit: Emit, size: Size) -> None:
     emit("celery", "launches_per_s", rate, "1/s", {"workers": "real"})
 
 
-def _celery_runs(start: str, jobs: int, seconds: float) -> list[Run]:
-    found: list[Run] = []
+def _celery_runs(start: str, jobs: int, seconds: float) -> list[JobStart]:
+    found: list[JobStart] = []
 
     def work(directory: Path) -> None:
         system = CelerySystem(directory / "celery", start, jobs)

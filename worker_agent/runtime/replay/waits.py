@@ -19,7 +19,7 @@ from worker_agent.errors import Released, Suspended
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.journal import Journal, Role
 from worker_agent.runtime.replay.order import settle
-from worker_agent.runtime.replay.writer import Writer
+from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.requests import (
     Activity,
     Changes,
@@ -99,13 +99,13 @@ class Approvals(Protocol):
     def closed(self, end: WaitEnd | None) -> Sequence[JournalEntry]: ...
 
 
-class Attempt(Protocol):
+class WaitHost(Protocol):
     """What the waits need of `Replay`."""
 
     branches: Branches
     changes: Changes
     journal: Journal
-    writer: Writer
+    writer: JournalWriter
 
     async def request(self, request: Request[R]) -> R: ...
     async def prepare_commit(self) -> bool: ...
@@ -117,7 +117,7 @@ class Attempt(Protocol):
 class Waits:
     """Runs the waits of one attempt."""
 
-    def __init__(self, replay: Attempt, runtime: Runtime) -> None:
+    def __init__(self, replay: WaitHost, runtime: Runtime) -> None:
         self.consumed: dict[str, None] = {}
         """The ids of the signals that the journal records as consumed."""
         self.steps: set[Work] = set()

@@ -39,10 +39,10 @@ from worker_agent.data.state.writes import Accept, PendingWrite, Verdict
 from worker_agent.data.storage.interface import Reader
 
 if TYPE_CHECKING:
-    from worker_agent.tasks.owner.lines import Line
     from worker_agent.tasks.owner.machine import Owner
     from worker_agent.tasks.owner.output import Subscriber
-    from worker_agent.tasks.owner.residents import Resident
+    from worker_agent.tasks.owner.residents import LiveResident
+    from worker_agent.tasks.owner.serial import Line
 
 T = TypeVar("T")
 Tails = dict[str, Sequence[bytes]]
@@ -84,7 +84,7 @@ class Unreadable(Exception):
 
 
 @dataclass(slots=True, eq=False)
-class Batch:
+class RowBatch:
     """One atomic write of a home's rows, and the callbacks to run once it is durable.
 
     A batch without rows is a read barrier: it completes once this worker is confirmed to still be the shard's primary.
@@ -109,10 +109,10 @@ class Home:
         self.owner = owner
         self.hash = key_hash(name)
         self.user = "" if name.startswith(SYSTEM_PREFIX) else name
-        self._unsaved: dict[str, tuple[bytes | None, Batch]] = {}
-        self._batches: deque[Batch] | None = None
+        self._unsaved: dict[str, tuple[bytes | None, RowBatch]] = {}
+        self._batches: deque[RowBatch] | None = None
         """The incomplete batches, in order."""
-        self._open: Batch | None = None
+        self._open: RowBatch | None = None
         self.generation = UserGeneration()
         self.is_suspended = False
         self.resumed_ms = 0
@@ -128,7 +128,7 @@ class Home:
         self.newest_sequence: int | None = None
         """The highest sequence number in its indexes; None until it has been read."""
         self.lines: dict[str, Line] = {}
-        self.residents: dict[str, Resident] = {}
+        self.residents: dict[str, LiveResident] = {}
         """By name, those that have a task."""
         self.may_have_residents = True
         """False once a listing has found no resident's row, so that the next one need not read this home."""
@@ -209,10 +209,10 @@ class Home:
     # Writing
 
     @property
-    def batch(self) -> Batch:
+    def batch(self) -> RowBatch:
         """The batch that changes are added to."""
         if self._open is None:
-            self._open = Batch(self)
+            self._open = RowBatch(self)
             self._batches = self._batches or deque()
             self._batches.append(self._open)
             self.owner.batches.append(self._open)
@@ -270,7 +270,7 @@ class Home:
         """End the current batch, which is about to be submitted."""
         self._open = None
 
-    def complete(self, batch: Batch) -> None:
+    def complete(self, batch: RowBatch) -> None:
         """Mark a batch as durable, and run the callbacks of the completed batches in order."""
         batch.is_complete = True
         while self._batches and self._batches[0].is_complete:

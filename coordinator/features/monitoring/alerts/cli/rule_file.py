@@ -14,7 +14,7 @@ from coordinator.common.config.toml import KeyPath
 from coordinator.common.console.documents import load_document
 from coordinator.common.console.times import parse_duration_s
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.options import Check
+from coordinator.common.model.options import Validator
 from coordinator.features.monitoring.alerts.rules import DURATION_S_MAX, find_problems
 
 
@@ -23,12 +23,12 @@ def _check_duration(text: str) -> str | None:
 
 
 @dataclass(frozen=True)
-class _Entry:
+class _FileRule:
     """A rule in a file. See `AlertRule`."""
 
     name: str
     condition: str
-    duration: Annotated[str, Check(_check_duration)] = "0s"
+    duration: Annotated[str, Validator(_check_duration)] = "0s"
     severity: str = "warning"
     channels: tuple[str, ...] = field(default=(), repr=False)  # Errors must not repeat a misplaced URL.
     scope: str = ""
@@ -49,7 +49,7 @@ class _Entry:
 
 @dataclass(frozen=True)
 class _File:
-    alerts: tuple[_Entry, ...] = ()
+    alerts: tuple[_FileRule, ...] = ()
 
 
 def load_rules(path: Path) -> list[AlertRule]:
