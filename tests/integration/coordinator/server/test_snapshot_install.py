@@ -66,7 +66,6 @@ class HealthWatch(threading.Thread):
             self.answered += 1
 
 
-@pytest.mark.cpu_bound
 def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> None:
     """/health keeps responding while 20 MB of state is received in chunks, verified and installed."""
     with Cluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
