@@ -183,11 +183,18 @@ def test_import_failure_names_file_and_line(prepared: Path, tmp_path: Path, monk
     monkeypatch.chdir(tmp_path)
     before = load_config(prepared, MARKER_NAME)
     for directory in (prepared, tmp_path / "new"):
-        done = run_quickstart("--dir", str(directory), "--app", "broken:app")
+        done = run_clusterctl("dev", "--dir", directory, "--app", "broken:app")
         assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
         assert "broken.py:2: ModuleNotFoundError" in done.stderr
     assert load_config(prepared, MARKER_NAME) == before
     assert not (tmp_path / "new").exists()
+
+
+def test_full_is_refused_after_a_small_cluster(prepared: Path) -> None:
+    """A reader who comes from the README would otherwise kill the only worker in the tutorial."""
+    done = run_clusterctl("dev", "--full", "--dir", prepared)
+    assert done.returncode == 1
+    assert f"the cluster in {prepared} has one; delete that directory" in done.stderr
 
 
 def test_only_the_quickstart_is_large() -> None:
@@ -232,7 +239,7 @@ def test_port_in_use_gives_a_one_line_error(prepared: Path) -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", int(address.rpartition(":")[2])))
         listener.listen()
-        done = run_quickstart("--dir", str(prepared))
+        done = run_clusterctl("dev", "--dir", prepared)
     assert (done.returncode, done.stdout) == (1, "")
     assert f"port in use: {address} (peer port of m1)" in done.stderr
     assert done.stderr.count("\n") == 1

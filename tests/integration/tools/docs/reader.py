@@ -58,7 +58,7 @@ class Reader:
     def start(self) -> None:
         """Start `clusterctl dev` and wait for its banner."""
         with self._terminal.open("w") as log:
-            command = [str(program("clusterctl")), "dev", "--full", "--app", "my_agent:app"]
+            command = [str(program("clusterctl")), "dev", "--app", "my_agent:app"]
             self._dev = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.wait_for("Ctrl-C stops")
 
