@@ -20,6 +20,8 @@ from tests.support.app_cluster import wait_for_instances
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
+pytestmark = pytest.mark.full
+
 POLLS = "GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens"
 QUIET_S = 2.5
 """Longer than the interval of each poll."""
@@ -105,7 +107,6 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(cluster: LocalClus
     wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), "refusal")
 
 
-@pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="needs uvloop")
 def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluster) -> None:
     """A poll fires in every window, unlike a timeout on a slow machine. A worker's log includes its handlers'."""
@@ -129,7 +130,6 @@ def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluste
     assert count()["w1", "SessionDriver._set_timer"], "timers are being logged"
 
 
-@pytest.mark.full
 def test_workers_do_not_fetch_the_changes_of_other_instances(cluster: LocalCluster) -> None:
     """Otherwise a rolling restart of n instances would cost the masters n * n catalog fetches."""
     wait_until_polls_stop(cluster)

@@ -1,4 +1,7 @@
-"""Telegram and SMS channels, on a real cluster whose client libraries talk to local APIs."""
+"""Telegram and SMS channels, on a real cluster whose client libraries talk to local APIs.
+
+What needs no cluster is in channels/test_conversations.py.
+"""
 
 import itertools
 import json
@@ -9,23 +12,16 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from coordinator.client import ClusterClient
-from coordinator.common.config.sdk import LlmSettings
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
-from tests.support.samples import block
-from tests.support.servers.llm import Provider
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Sent, TwilioApi, post
 from tests.support.waiting import wait_until
-from tests.support.webhooks import PUBLIC_URL, SECRET, standard_request, twilio_request
-from worker_agent.testing import AppTester
+from tests.support.webhooks import PUBLIC_URL, twilio_request
 
 pytestmark = pytest.mark.behaviour
 
@@ -139,6 +135,7 @@ def test_a_users_token_links_only_if_it_lists_the_task(world: World) -> None:
     assert user in world.ask(next(_numbers), code).text
 
 
+@pytest.mark.full
 def test_duplicates_make_one_turn_and_order_is_kept(world: World) -> None:
     """Each update is one turn however often it arrives, and the replies keep its order."""
     user, chat = world.linked()
@@ -172,78 +169,7 @@ def test_strangers_groups_and_forgers_do_not_speak(world: World) -> None:
     assert world.bot.inbox(stranger).empty()
 
 
-def test_files_travel_both_ways(world: World) -> None:
-    """A handler gets voice notes, photos and documents, and its own files are sent where the channel can."""
-    user, chat = world.linked()
-    bot = world.bot
-    assert world.ask(chat, voice=bot.file(b"abc", duration=1)) == Sent("sendVoice", file=b"cba")
-    assert world.ask(chat, caption="look", photo=[bot.file(b"small"), bot.file(b"large")]).text == "look"
-    assert bot.next(chat) == Sent("sendPhoto", file=b"egral")
-    assert world.ask(chat, document=bot.file(b"12", mime_type="text/csv")) == Sent("sendDocument", file=b"21")
-    too_big = world.ask(chat, document={"file_id": "huge", "file_name": "a.zip"})
-    assert too_big.text == "echo: [The attached file a.zip could not be received]"
-    assert sum(each.name.startswith("threads/telegram/") for each in world.client.blobs.list(user)) == 6
-    phone = world.linked_phone(user)
-    world.sms(phone, "", MediaUrl0=world.twilio.file(b"abc"), MediaContentType0="image/png")
-    assert world.twilio.next(phone).text == "[File image/png]"
-    world.sms(phone, "", MediaUrl0=f"{bot.url}/elsewhere", MediaContentType0="image/png")
-    assert "could not be received" in world.twilio.next(phone).text
-
-
-def test_a_task_speaks_first_and_long_texts_are_split(world: World) -> None:
-    """An unasked message reaches every linked channel, in parts that the provider takes."""
-    user, chat = world.linked()
-    phone, words = world.linked_phone(user), [f"{number}😀😀😀" for number in range(700)]
-    assert world.run("notify", user, texts=[" ".join(words), "end"]) == 2
-    for provider, address in ((world.bot, chat), (world.twilio, phone)):
-        parts = list(iter(lambda: provider.next(address).text, "end"))  # noqa: B023
-        assert len(parts) > 1
-        assert " ".join(parts).split() == words
-
-
-def test_a_failed_turn_says_so_without_the_exception(world: World) -> None:
-    """The user learns of a failure, and reads only what was meant for them."""
-    _, chat = world.linked()
-    text = world.ask(chat, "crash").text
-    assert text.startswith("Sorry, the task has failed; its id is ")
-    assert "hunter2" not in text
-    assert world.ask(chat, "refund").text == "No refunds."
-
-
-def test_an_answer_applies_only_to_its_own_approval(world: World) -> None:
-    """A button answers as the user. An old button, a bare yes and another person's press answer nothing."""
-    (_, chat), (_, other) = world.linked(), world.linked()
-    tea = world.ask(chat, "ask tea car")
-    assert tea.text == "Buy tea?"
-    status, body = world.update(world.bot.press(chat, tea.buttons[0]))
-    assert (status, json.loads(body)["method"]) == (200, "answerCallbackQuery")
-    car = world.bot.next(chat)
-    assert car.text == "Buy car?"
-    world.update(world.bot.press(other, car.buttons[0], chat={"id": -5, "type": "group"}))
-    for sender, data in ((chat, tea.buttons[0]), (other, car.buttons[0])):
-        world.update(world.bot.press(sender, data))
-        assert world.bot.next(sender).text == "No open question has that code."
-    assert world.ask(chat, "yes").text == "echo: yes"
-    world.update(world.bot.press(chat, car.buttons[1]))
-    assert world.bot.next(chat).text == "True from user False from user"
-
-
-def test_an_approval_by_text_and_a_wait_for_staff(world: World) -> None:
-    """A text answers with the question's code. A wait that the user may not answer is not offered."""
-    phone = world.linked_phone(user := unique_name("ann"))
-    world.sms(phone, "ask tea")
-    question, _, code = world.twilio.next(phone).text.rpartition(" ")
-    assert question == f"Buy tea?\n\nReply YES {code} or NO"
-    world.sms(phone, f"Yes {code}")
-    assert world.twilio.next(phone).text == "True from user"
-    world.sms(phone, "staff")
-    turn = world.client.tasks.handle(world.twilio.next(phone).text)
-    world.sms(phone, f"yes {code}")
-    assert world.twilio.next(phone).text == "No open question has that code."
-    assert not world.client.threads.read("sms", user=user).approvals
-    turn.cancel()
-
-
+@pytest.mark.full
 def test_outages_delay_messages_and_refusals_skip_one(world: World) -> None:
     """Messages keep their order through failures. One channel's outage holds up neither turns nor another channel."""
     user, chat = world.linked()
@@ -264,6 +190,7 @@ def test_outages_delay_messages_and_refusals_skip_one(world: World) -> None:
     assert [world.bot.next(chat).text for _ in "12"] == ["echo: one", "echo: two"]
 
 
+@pytest.mark.full
 def test_unlinking_stops_a_delivery_that_waits(world: World) -> None:
     """What an outage has held back does not go to an address that is no longer the user's."""
     user, chat = world.linked()
@@ -279,18 +206,7 @@ def test_unlinking_stops_a_delivery_that_waits(world: World) -> None:
     assert task.attempts[0].error.endswith("channel telegram has raised ApiHTTPException")
 
 
-def test_an_address_belongs_to_one_user(world: World) -> None:
-    """A new link replaces both the user's old address and the address's old user."""
-    ann, old = world.linked()
-    _, chat = world.linked(ann)
-    world.text(old, "from the old phone")
-    bob, _ = world.linked(chat=chat)
-    assert world.ask(chat, "hi").text == "echo: hi"
-    world.settle()
-    assert (world.said(ann), world.said(bob)) == ([], ["hi"])
-    assert world.run("notify", ann, texts=["private"]) == 0
-
-
+@pytest.mark.full
 def test_suspension_and_erasure(world: World) -> None:
     """A suspended user's message is refused, not kept. After an erasure, neither the address nor a code works."""
     user, chat = world.linked()
@@ -310,6 +226,7 @@ def test_suspension_and_erasure(world: World) -> None:
     world.linked(user, chat)
 
 
+@pytest.mark.full
 def test_a_killed_worker_loses_no_message(world: World) -> None:
     """Replies that were queued or being sent when a worker was killed arrive in order."""
     chats = [world.linked()[1] for _ in range(6)]
@@ -322,41 +239,3 @@ def test_a_killed_worker_loses_no_message(world: World) -> None:
     for chat in chats:
         texts = iter(lambda: world.bot.next(chat).text, "echo: c")  # noqa: B023
         assert [text for text, _ in itertools.groupby(texts)] == ["echo: a", "echo: b"]
-
-
-async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The guide's own channel links an address, answers it and speaks first."""
-    sent = []
-
-    async def take(request: web.Request) -> web.Response:
-        sent.append((await request.json())["text"])
-        return web.Response()
-
-    (server := web.Application()).router.add_post("/", take)
-    async with TestServer(server) as running:
-        settings = {"BOT_TOKEN": BOT_TOKEN, "BOT_SECRET": BOT_SECRET, "PUBLIC_URL": "", "TEAM_SECRET": SECRET}
-        for name, value in (settings | {"TEAM_URL": str(running.make_url("/"))}).items():
-            monkeypatch.setenv(name, value)
-        code, module = block("agents/channels.md", "Add a channel"), dict[str, Any]()
-        assert code.startswith(block("agents/channels.md", "Talk on Telegram, SMS and email"))
-        exec(code, module)
-        async with AppTester(module["app"]) as tester:
-            for text in ((await tester.run("channels.team.link", user="ann"))["code"], "hi"):
-                await tester.webhook(*standard_request("/channels/team", {"sender": "a1", "text": text}))
-                await tester.advance(1)
-            await tester.run("remind", {"text": "Tea!"}, user="ann")
-            await tester.advance(1)
-    assert sent == ["This address is now linked to ann.", "You said: hi", "Tea!"]
-
-
-async def test_the_readme(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The README's assistant streams a model's reply into a thread, and schedules its greeting."""
-    for name, value in {"BOT_TOKEN": BOT_TOKEN, "BOT_SECRET": BOT_SECRET, "PUBLIC_URL": ""}.items():
-        monkeypatch.setenv(name, value)
-    exec(block("README.md", "Fleet Coordinator"), module := dict[str, Any]())
-    async with Provider().serving() as provider:
-        async with AppTester(module["app"], ClusterConfig(llm=LlmSettings(base_url=provider.url))) as tester:
-            assert await tester.result(await tester.post("ask", "hi", user="ann", thread="web")) == "HI"
-            assert "".join(tester.output) == "HI"
-            await tester.advance(86_400)
-            assert tester.schedules("ann")["morning"].last_run

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
+import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +31,10 @@ from coordinator.common.config.settings import (
     WorkerSettings,
 )
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.dev import local_cluster
+from coordinator.dev.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
+from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S
 from worker_agent.agent import WorkerAgent
 from worker_agent.session.assignments import decode
@@ -234,6 +239,7 @@ async def test_worker_reaches_a_new_leader_before_it_is_suspected(
         assert await reports_of(session, 1) == [(1, 3, ACCEPTED)]
 
 
+@pytest.mark.full
 async def test_a_silent_leader_is_left_for_another(
     tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
@@ -246,6 +252,7 @@ async def test_a_silent_leader_is_left_for_another(
         await asyncio.wait_for(session.ended.wait(), WAIT_S)
 
 
+@pytest.mark.full
 async def test_frozen_master_delays_the_worker_only_briefly(tmp_path: Path, master: FakeMaster) -> None:
     """A master that accepts connections but never responds does not keep the worker from the leader."""
     with socket.socket() as frozen_socket:
@@ -323,6 +330,7 @@ async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, m
                 await asyncio.open_connection("127.0.0.1", int(address.rpartition(":")[2]))
 
 
+@pytest.mark.full
 async def test_unresponsive_leader_does_not_block_shutdown(tmp_path: Path, master: FakeMaster) -> None:
     """Without a Farewell, the agent still exits within a few seconds."""
     async with running(tmp_path, master) as (agent, task):
@@ -399,46 +407,37 @@ async def test_port_in_use_gives_a_one_line_error(tmp_path: Path, master: FakeMa
 # As a process
 
 
-class AgentProcess:
-    """`worker-agent` running as a subprocess."""
+class StrictDaemon(Daemon):
+    """A worker that starts as usual, without a fork, and treats warnings as errors."""
 
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
+    @property
+    def command(self) -> list[str]:
+        return [sys.executable, "-W", "error", "-m", "worker_agent.main", *super().command[1:]]
 
-    async def ended(self) -> tuple[int, str]:
-        """Wait for the process to exit, and return its status and standard error."""
-        async with asyncio.timeout(WAIT_S):
-            _, errors = await self.process.communicate()
-        assert self.process.returncode is not None
-        return self.process.returncode, errors.decode("utf-8")
+
+Start = Callable[..., Daemon]
 
 
 @pytest.fixture
-async def start_process(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
-    processes: list[asyncio.subprocess.Process] = []
+def start_process(tmp_path: Path, master: FakeMaster) -> Iterator[Start]:
+    """Return a function that starts w1 with the fake master, each time with a new log."""
+    config, daemons = Path(write_config(tmp_path, master)), list[Daemon]()
 
-    async def start(*arguments: str) -> AgentProcess:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-W",
-            "error",
-            "-m",
-            "worker_agent.main",
-            *arguments,
-            cwd=tmp_path,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        processes.append(process)
-        return AgentProcess(process)
+    def start(kind: type[Daemon] = ForkedDaemon) -> Daemon:
+        daemons.append(daemon := kind("worker-agent", "w1", config, tmp_path / f"{len(daemons)}.log"))
+        daemon.start()
+        return daemon
 
     yield start
-    for process in processes:
-        if process.returncode is None:
-            process.kill()
-            _, errors = await process.communicate()
-            # pytest shows this output if the test failed.
-            sys.stderr.write(errors.decode("utf-8"))
+    for daemon in daemons:
+        daemon.kill()
+        sys.stderr.write(daemon.log.read_text(encoding="utf-8"))  # pytest shows this if the test failed.
+
+
+async def ended(daemon: Daemon) -> tuple[int | None, str]:
+    """Wait for a process to exit, and return its status and output."""
+    assert await asyncio.to_thread(daemon.wait, WAIT_S)
+    return daemon.exit_status, daemon.log.read_text(encoding="utf-8")
 
 
 def write_config(directory: Path, *masters: FakeMaster) -> str:
@@ -449,16 +448,14 @@ def write_config(directory: Path, *masters: FakeMaster) -> str:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM that a process can catch")
-async def test_sigterm_ends_the_process_cleanly(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_sigterm_ends_the_process_cleanly(master: FakeMaster, start_process: Start) -> None:
     """The daemon logs that it is ready, sends a Goodbye on SIGTERM, and exits with status 0 and no warning."""
-    agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
+    agent = start_process(StrictDaemon)
     session = await master.session()
     await session.next("heartbeat")
-    agent.process.send_signal(signal.SIGTERM)
+    agent.request_stop()
     assert (await session.next("goodbye")).reason == "received SIGTERM"
-    status, errors = await agent.ended()
+    status, errors = await ended(agent)
     assert status == 0, errors
     assert f"worker w1 ready: grpc={session.hello.node.grpc_address} http={session.hello.node.http_address}" in errors
     assert "worker w1 ended: left: bye" in errors
@@ -467,35 +464,30 @@ async def test_sigterm_ends_the_process_cleanly(
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM that a process can catch")
-async def test_a_second_signal_ends_the_process_at_once(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_a_second_signal_ends_the_process_at_once(master: FakeMaster, start_process: Start) -> None:
     """A second signal exits without waiting for a Farewell."""
-    agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
+    agent = start_process()
     session = await master.session()
     await session.next("heartbeat")
     session.answers_goodbye = False
-    agent.process.send_signal(signal.SIGINT)
+    assert agent.process_id
+    os.kill(agent.process_id, signal.SIGINT)
     await session.next("goodbye")
-    agent.process.send_signal(signal.SIGINT)
-    status, errors = await agent.ended()
+    os.kill(agent.process_id, signal.SIGINT)
+    status, errors = await ended(agent)
     assert status == 1
     assert "exiting immediately" in errors
 
 
-async def test_a_killed_worker_comes_back_as_a_new_incarnation(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_a_killed_worker_comes_back_as_a_new_incarnation(master: FakeMaster, start_process: Start) -> None:
     """After kill -9, the worker restarts on its directory with no roles and accepts the same assignment again."""
-    config = write_config(tmp_path, master)
     assignment = session_pb2.Assignment(generation=7, shards=[entry(1, 3, PRIMARY)])
-    agent = await start_process("--config", config, "--id", "w1")
+    agent = start_process()
     first = await master.session()
     await first.say(assignment=assignment)
     assert await reports_of(first, 1) == [(1, 3, ACCEPTED)]
-    agent.process.kill()
-    await agent.ended()
-    await start_process("--config", config, "--id", "w1")
+    agent.kill()
+    start_process()
     second = await master.session()
     assert second.hello.node.incarnation != first.hello.node.incarnation
     assert second.hello.applied_generation == 0
@@ -504,55 +496,44 @@ async def test_a_killed_worker_comes_back_as_a_new_incarnation(
     assert await reports_of(second, 1) == [(1, 3, ACCEPTED)]
 
 
-async def test_second_process_on_the_same_directory_exits(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_second_process_on_the_same_directory_exits(master: FakeMaster, start_process: Start) -> None:
     """The second process exits with status 1 and one line that names the first."""
-    config = write_config(tmp_path, master)
-    first = await start_process("--config", config, "--id", "w1")
+    first = start_process()
     await master.session()
-    status, errors = await (await start_process("--config", config, "--id", "w1")).ended()
+    status, errors = await ended(start_process())
     assert status == 1
-    assert f"is in use by another daemon (process {first.process.pid})" in errors
+    assert f"is in use by another daemon (process {first.process_id})" in errors
     assert len(errors.splitlines()) == 1
 
 
-async def test_wrong_cluster_gives_a_one_line_error(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_wrong_cluster_gives_a_one_line_error(master: FakeMaster, start_process: Start) -> None:
     """When the masters of another cluster refuse the worker, it exits with status 1 and their reason."""
     master.refusal = "the worker belongs to cluster 'test', this is cluster 'prod'"
-    status, errors = await (await start_process("--config", write_config(tmp_path, master), "--id", "w1")).ended()
+    status, errors = await ended(start_process())
     assert status == 1
     assert errors.splitlines()[-1] == f"worker-agent: master {master.address} refuses this worker: {master.refusal}"
 
 
-async def test_data_of_another_cluster_is_refused(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_data_of_another_cluster_is_refused(master: FakeMaster, start_process: Start) -> None:
     """A data directory from one cluster cannot be used in another."""
-    config = write_config(tmp_path, master)
-    agent = await start_process("--config", config, "--id", "w1")
+    agent = start_process()
     session = await master.session()
     await session.say(assignment=session_pb2.Assignment(generation=7))
     while (await session.next("heartbeat")).applied_generation != 7:
         pass
-    agent.process.kill()
-    await agent.ended()
+    agent.kill()
     master.cluster_id = "c-2"
-    status, errors = await (await start_process("--config", config, "--id", "w1")).ended()
+    status, errors = await ended(start_process())
     assert status == 1
     assert "belongs to cluster c-1" in errors.splitlines()[-1]
 
 
-async def test_a_corrupted_file_stops_the_agent(
-    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
-) -> None:
+async def test_a_corrupted_file_stops_the_agent(tmp_path: Path, start_process: Start) -> None:
     """The agent exits with status 1 and one line that names the corrupt file and the remedy."""
     path = tmp_path / "data" / "w1" / "assignment.bin"
     path.parent.mkdir(parents=True)
     path.write_bytes(b"half a fi")
-    status, errors = await (await start_process("--config", write_config(tmp_path, master), "--id", "w1")).ended()
+    status, errors = await ended(start_process())
     assert status == 1
     assert errors.startswith(f"worker-agent: {path} is corrupt; move the file away")
     assert len(errors.splitlines()) == 1
@@ -561,25 +542,23 @@ async def test_a_corrupted_file_stops_the_agent(
 @pytest.mark.parametrize(
     ("arguments", "status", "text"),
     [
-        (("--version",), 0, ""),
-        ((), 2, "Missing option"),
+        pytest.param(("--version",), 0, "", marks=pytest.mark.full),
+        pytest.param((), 2, "Missing option", marks=pytest.mark.full),
         (("--config", "missing.toml", "--id", "w1"), 1, "missing.toml: there is no such file"),
-        (("--config", "cluster.toml", "--id", "w 1"), 1, "'w 1' is not a valid worker id"),
-        (("--config", "broken.toml", "--id", "w1"), 1, "broken.toml"),
+        pytest.param(
+            ("--config", "cluster.toml", "--id", "w 1"), 1, "'w 1' is not a valid worker id", marks=pytest.mark.full
+        ),
+        pytest.param(("--config", "broken.toml", "--id", "w1"), 1, "broken.toml", marks=pytest.mark.full),
     ],
 )
-async def test_usage_and_configuration_errors_set_the_exit_status(
-    tmp_path: Path,
-    master: FakeMaster,
-    start_process: Callable[..., Any],
-    arguments: tuple[str, ...],
-    status: int,
-    text: str,
+def test_usage_and_configuration_errors_set_the_exit_status(
+    tmp_path: Path, arguments: tuple[str, ...], status: int, text: str
 ) -> None:
     """A usage error exits with status 2 and a bad configuration with status 1, each with a clear message."""
-    write_config(tmp_path, master)
+    (tmp_path / "cluster.toml").write_text(render(local_cluster.make_config(1, 0)), encoding="utf-8")
     (tmp_path / "broken.toml").write_text("name = \n", encoding="utf-8")
-    got, errors = await (await start_process(*arguments)).ended()
-    assert got == status, errors
-    assert text in errors
-    assert "Traceback" not in errors
+    command = [sys.executable, "-W", "error", "-m", "worker_agent.main", *arguments]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
+    assert done.returncode == status, done.stderr
+    assert text in done.stderr
+    assert "Traceback" not in done.stderr

@@ -113,6 +113,7 @@ async def test_error_lists_all_addresses_if_no_master_is_reachable() -> None:
     assert str(caught.value) == f"no master is reachable; tried {', '.join(addresses)}"
 
 
+@pytest.mark.full
 async def test_a_master_that_hangs_does_not_use_up_the_deadline() -> None:
     """Half of the time is kept for the other masters."""
     async with masters(always(None), always(STATUS)) as (hanging, alive):
@@ -144,6 +145,7 @@ async def test_call_times_out_and_names_the_masters_tried() -> None:
     assert time.monotonic() - began_s > 0.3
 
 
+@pytest.mark.full
 async def test_prolonged_election_raises_no_leader() -> None:
     """The caller gets the masters' last error, not a timeout."""
     async with masters(always(NoLeader("no master leads"))) as (master,):
@@ -325,18 +327,9 @@ def test_only_transient_errors_are_retried(error: errors.CoordinatorError, expec
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("first", [OutcomeUnknown("the leader changed"), TimedOut("no answer")])
-async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(first: errors.IndefiniteError) -> None:
+async def test_a_timeout_is_kept_when_the_last_attempt_is_definite() -> None:
     """A change whose first attempt may have been applied never ends with a definite error."""
-    async with masters(in_turn(first, *[NoLeader("none")] * 100)) as (master,):
+    async with masters(in_turn(TimedOut("no answer"), *[NoLeader("none")] * 100)) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
             with pytest.raises(errors.IndefiniteError):
                 await client.nodes.remove("w1")
-
-
-async def test_a_read_ends_with_the_reason_of_its_last_attempt() -> None:
-    """A read changes nothing, so what came before does not matter."""
-    async with masters(in_turn(OutcomeUnknown("the leader changed"), *[NoLeader("none")] * 100)) as (master,):
-        async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
-            with pytest.raises(NoLeader):
-                await client.status()

@@ -20,6 +20,9 @@ from worker_agent import PermanentError, Throttled
 from worker_agent.runtime.outages import find_outage
 from worker_agent.testing import AppTester
 
+full = pytest.mark.full
+streamed_or_not = pytest.mark.parametrize("stream", [True, pytest.param(False, marks=full)])
+
 
 @pytest.fixture(params=[pydantic_ai, openai_agents], ids=["pydantic_ai", "openai_agents"])
 def framework(request: pytest.FixtureRequest) -> str:
@@ -63,8 +66,15 @@ async def cancel_at(tester: AppTester, model: ScriptedModel, task_id: str, *plac
         await tester.result(task_id)
 
 
-@pytest.mark.parametrize("stream", [True, False])
-@pytest.mark.parametrize(("place", "kept"), [("model/0", []), ("refund", ["Outcome unknown"]), ("model/1", ["refund"])])
+@pytest.mark.parametrize(
+    ("stream", "place", "kept"),
+    [
+        (True, "refund", ["Outcome unknown"]),
+        pytest.param(False, "refund", ["Outcome unknown"], marks=full),
+        pytest.param(False, "model/0", [], marks=full),
+        pytest.param(True, "model/1", ["refund"], marks=full),
+    ],
+)
 async def test_a_cancelled_turn_stays_in_the_conversation(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool, place: str, kept: list[str]
 ) -> None:
@@ -78,6 +88,7 @@ async def test_a_cancelled_turn_stays_in_the_conversation(
     assert await next_prompt(tester, model, chat) == ["user", *kept, "user", "assistant", "user"]
 
 
+@full
 @pytest.mark.parametrize("size", [0, 7 << 20])
 async def test_a_finished_tool_stays_while_a_parallel_one_is_cut_off(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, size: int
@@ -91,6 +102,7 @@ async def test_a_finished_tool_stays_while_a_parallel_one_is_cut_off(
     assert await next_prompt(tester, model, chat) == ["user", "Outcome unknown", "refund", "user"]
 
 
+@full
 @pytest.mark.parametrize("stream", [True, False])
 async def test_a_failed_turn_stays_and_finishes_in_its_place(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
@@ -106,6 +118,7 @@ async def test_a_failed_turn_stays_and_finishes_in_its_place(
     assert str(tester.state["ann"]).count("worked at") == 1
 
 
+@full
 async def test_a_retry_that_reads_the_conversation_anew_does_not_see_its_own_message(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
@@ -124,8 +137,10 @@ async def run_through_outage(tester: AppTester, chat: str, arguments: dict[str, 
     return await tester.run(chat, arguments, user="ann", task_id=job)
 
 
-@pytest.mark.parametrize("stream", [True, False])
-@pytest.mark.parametrize("place", ["model/1", "a/model/0", "down"])
+@full
+@pytest.mark.parametrize(
+    ("stream", "place"), [(True, "model/1"), (False, "a/model/0"), (True, "down"), (False, "down")]
+)
 async def test_an_outage_beside_a_busy_delegate_is_tried_again(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool, place: str
 ) -> None:
@@ -140,6 +155,7 @@ async def test_an_outage_beside_a_busy_delegate_is_tried_again(
     assert {each: count for each, count in model.visits(job).items() if count != 1} == {place: 2}
 
 
+@full
 @pytest.mark.parametrize("stream", [True, False])
 async def test_no_tool_that_waits_for_its_turn_starts_after_an_outage(
     tester: AppTester, chat: str, job: str, stream: bool
@@ -162,6 +178,7 @@ async def test_a_tool_has_step_options(tester: AppTester, model: ScriptedModel, 
     assert "Outcome unknown" in json.dumps(model.requests[-1])
 
 
+@full
 @pytest.mark.usefixtures("bubblewrap")
 async def test_the_shell_runs_in_the_workspace(tester: AppTester, model: ScriptedModel, chat: str, job: str) -> None:
     """Its commands are not repeated after a wait, and their files last."""
@@ -175,7 +192,7 @@ async def test_the_shell_runs_in_the_workspace(tester: AppTester, model: Scripte
     assert model.requests[-1]["input"][-1]["output"] == "xx/workspace\n[exit status 3]"
 
 
-@pytest.mark.parametrize("stream", [True, False])
+@streamed_or_not
 async def test_each_user_has_a_conversation(tester: AppTester, framework: str, chat: str, stream: bool) -> None:
     async def say(user: str, message: str) -> Any:
         return (await tester.run(chat, {"message": message, "stream": stream}, user=user))["text"]
@@ -186,7 +203,7 @@ async def test_each_user_has_a_conversation(tester: AppTester, framework: str, c
     assert await say("ann", "e") == "1: e"
 
 
-@pytest.mark.parametrize("stream", [True, False])
+@streamed_or_not
 async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothing_else(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
 ) -> None:
@@ -202,6 +219,7 @@ async def test_a_throttle_in_a_tool_is_no_tool_error_and_the_retry_repeats_nothi
     assert len(set(after)) == 3
 
 
+@full
 async def test_an_interrupting_message_lets_a_tool_finish(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
@@ -214,6 +232,7 @@ async def test_an_interrupting_message_lets_a_tool_finish(
     assert model.visits(job)["slow"] == 1
 
 
+@full
 async def test_a_failing_tool_lets_a_parallel_one_finish(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
@@ -224,7 +243,7 @@ async def test_a_failing_tool_lets_a_parallel_one_finish(
     assert model.visits(job) == {"model/0": 1, "slow": 1, "busy": 2, "model/1": 1}
 
 
-@pytest.mark.parametrize("stream", [True, False])
+@streamed_or_not
 async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     tester: AppTester, model: ScriptedModel, chat: str, job: str, stream: bool
 ) -> None:
@@ -255,6 +274,7 @@ async def test_approvals_are_waits_during_which_the_conversation_goes_on(
     assert kinds.count("function_call") == kinds.count("function_call_output") == 4
 
 
+@full
 async def test_a_turn_fails_if_its_conversation_is_replaced_while_it_waits(
     tester: AppTester, model: ScriptedModel, framework: str, chat: str, job: str
 ) -> None:
@@ -280,6 +300,7 @@ async def test_a_replay_repeats_the_changes_of_parallel_tools_to_their_shared_ob
     assert model.visits(job) == {"model/0": 1, "model/1": 1, "down": 2, "slow": 1, "fast": 1}
 
 
+@full
 async def test_a_change_without_a_json_form_fails_the_task(
     tester: AppTester, model: ScriptedModel, chat: str, job: str
 ) -> None:
@@ -289,6 +310,7 @@ async def test_a_change_without_a_json_form_fails_the_task(
     assert await next_prompt(tester, model, chat) == ["user", "added", "user"]
 
 
+@full
 async def test_a_tool_outside_a_step_changes_that_object_once_in_each_replay(
     tester: AppTester, chat: str, job: str
 ) -> None:
@@ -300,6 +322,7 @@ async def test_a_tool_outside_a_step_changes_that_object_once_in_each_replay(
     assert (await tester.result(task_id))["cart"] == ["tea", "jam", "bag"]
 
 
+@full
 async def test_a_message_may_exceed_a_log_entry(
     tester: AppTester, model: ScriptedModel, framework: str, chat: str, job: str
 ) -> None:
@@ -324,6 +347,7 @@ async def test_the_text_of_a_broken_stream_is_retracted(
     assert "".join(tester.output) == "a b c d e f"
 
 
+@full
 async def test_the_journal_of_a_turn_that_waits_does_not_grow_with_the_conversation(
     tester: AppTester, chat: str, job: str
 ) -> None:
@@ -337,6 +361,7 @@ async def test_the_journal_of_a_turn_that_waits_does_not_grow_with_the_conversat
     assert sizes[1] < sizes[0] + 1000
 
 
+@full
 @pytest.mark.filterwarnings("ignore:Model .* is deprecated")
 @pytest.mark.parametrize("example", ["pydantic_ai_agent", "openai_agents_agent"])
 async def test_the_example_refunds_after_an_approval(model: ScriptedModel, example: str, job: str) -> None:

@@ -40,9 +40,13 @@ from worker_agent.integrations.pydantic_ai import Durability, History
 from worker_agent.sdk.adapter import TOOL_FAILED
 from worker_agent.testing import AppTester
 
+NOTE = File(b"a note", "text/plain", "b.txt")
 PLAIN = [f"{each}.turn" for each in FRAMEWORKS]
 each_framework = pytest.mark.parametrize("task", PLAIN)
-each_handler = pytest.mark.parametrize("task", [*TURNS, "pydantic_ai.explicit"])
+OTHERS = [*(each for each in TURNS if each not in PLAIN), "pydantic_ai.explicit"]
+each_handler = pytest.mark.parametrize(
+    "task", [*PLAIN, *(pytest.param(each, marks=pytest.mark.full) for each in OTHERS)]
+)
 
 
 class Verdict(BaseModel):
@@ -130,6 +134,7 @@ async def test_a_turn_is_shown_once(tester: AppTester, model: ScriptedModel, tas
     assert await reply(tester, task, "more") == "2: more"
 
 
+@pytest.mark.full
 @each_framework
 async def test_a_title_may_need_an_approval(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     """Without any state, a replay still repeats nothing."""
@@ -142,6 +147,7 @@ async def test_a_title_may_need_an_approval(tester: AppTester, model: ScriptedMo
     assert not tester.state["ann"]
 
 
+@pytest.mark.full
 @each_handler
 async def test_stop_keeps_what_has_finished(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     model.hold(f"{job}/held")
@@ -171,7 +177,7 @@ async def test_stop_keeps_the_text_so_far(tester: AppTester, model: ScriptedMode
 @each_framework
 async def test_unasked_messages_and_files_reach_the_model(tester: AppTester, model: ScriptedModel, task: str) -> None:
     """Each comes once and in its place, and stays. A thread that a task has begun keeps its system prompt."""
-    files = [File(b"png", "image/png", "a.png"), File(b"a note", "text/plain", "b.txt")]
+    files = [File(b"png", "image/png", "a.png"), NOTE]
     for number, attachments in enumerate([files, [], []]):
         if number < 2:
             await tester.run("threads.heartbeat", {"text": f"ping{number}"}, user="ann")
@@ -185,6 +191,7 @@ async def test_unasked_messages_and_files_reach_the_model(tester: AppTester, mod
     assert sum("ping" in each for each in shown(tester)) == 2
 
 
+@pytest.mark.full
 @each_framework
 async def test_a_refused_file_fails_one_turn(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     model.fail(f"{job}/model/0", 400)
@@ -195,8 +202,11 @@ async def test_a_refused_file_fails_one_turn(tester: AppTester, model: ScriptedM
     assert shown(tester) == ["end failed", "assistant 2: more", "end succeeded"]
 
 
-@each_handler
-@pytest.mark.parametrize("files", [[], [File(b"a note", "text/plain", "b.txt")]], ids=["alone", "with a file"])
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("task", "files"),
+    [*((each, []) for each in [*PLAIN, "pydantic_ai.explicit"]), *((each, [NOTE]) for each in PLAIN)],
+)
 async def test_an_oversized_message_fails_one_turn(
     tester: AppTester, model: ScriptedModel, task: str, job: str, files: list[File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +220,7 @@ async def test_an_oversized_message_fails_one_turn(
     assert asked == [answered, "x" * 4_000, "short", "short"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_framework_trims_a_full_history(
     model: ScriptedModel, framework: str, job: str, monkeypatch: pytest.MonkeyPatch
@@ -241,6 +252,7 @@ async def test_a_framework_trims_a_full_history(
         assert '"ok4"' in json.dumps(model.requests[-1])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "advice"),
     [
@@ -327,6 +339,7 @@ async def test_a_guardrail_is_private_and_holds_the_text_back(job: str) -> None:
         assert (shown(tester), tester.output) == (["assistant 1: kind", "end succeeded", "end failed"], [])
 
 
+@pytest.mark.full
 async def test_a_handoff_and_an_mcp_error_have_results(job: str) -> None:
     command: Any = {"command": sys.executable, "args": [mcp_server.__file__, "http://SECRET:x"]}
     async with MCPServerStdio(command, client_session_timeout_seconds=WAIT_S) as server:
@@ -367,6 +380,7 @@ async def test_a_graph_streams_only_its_reply() -> None:
         assert shown(tester) == ["assistant 1: x y", "end succeeded"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["per_call", "in tool"])
 async def test_each_interrupt_is_one_approval(kind: str, job: str) -> None:
     """Two are open at once, and are answered one after the other."""
@@ -392,6 +406,7 @@ async def test_each_interrupt_is_one_approval(kind: str, job: str) -> None:
         assert sorted(lines[5:]) == ["assistant ok", "end succeeded", f"tool error {DENIED}", "tool worked"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["run_stream", "run_stream_events", "left early"])
 async def test_other_readers_decide_what_is_said(kind: str, job: str) -> None:
     async def chat(ctx: Context, message: str) -> None:
@@ -417,6 +432,7 @@ async def test_other_readers_decide_what_is_said(kind: str, job: str) -> None:
         ]
 
 
+@pytest.mark.full
 @each_handler
 async def test_a_broken_stream_leaves_a_history(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     model.hold(place := f"{job}/model/1")
@@ -429,6 +445,7 @@ async def test_a_broken_stream_leaves_a_history(tester: AppTester, model: Script
     assert await reply(tester, task, "more") == "2: more"
 
 
+@pytest.mark.full
 async def test_a_deep_agent_keeps_its_subagents_private(job: str) -> None:
     agent = durable(create_deep_agent(chat_model(), [tool(threads.work)]))
     inner = script(f"{job}/inner", [say("private"), call("work", place=job)], "found")

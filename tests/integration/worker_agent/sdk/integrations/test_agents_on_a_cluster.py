@@ -5,13 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
-import psutil
 import pytest
 
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
+from coordinator.common.config.sdk import SandboxSettings
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.frameworks.threads import TURNS, outline
@@ -26,9 +27,11 @@ both = pytest.mark.parametrize("chat", CHATS)
 
 
 @pytest.fixture(scope="module")
-def cluster(model: ScriptedModel, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Run two workers with the tasks of `tests.support.apps.frameworks`."""
-    with app_cluster(tmp_path_factory.mktemp("frameworks"), "tests.support.apps.frameworks.everything:app") as running:
+def cluster(model: ScriptedModel, tmp_path_factory: pytest.TempPathFactory, bubblewrap: None) -> Iterator[LocalCluster]:
+    """Run only one worker, because each takes seconds to import the frameworks."""
+    directory, app = tmp_path_factory.mktemp("frameworks"), "tests.support.apps.frameworks.everything:app"
+    sandbox = SandboxSettings(allowed_hosts=(model.environment["OPENAI_BASE_URL"].split("/")[2],))
+    with app_cluster(directory, app, workers=1, change=lambda config: replace(config, sandbox=sandbox)) as running:
         yield running
 
 
@@ -127,6 +130,29 @@ def turn_of_thread(client: ClusterClient, model: ScriptedModel, name: str) -> It
     assert client.threads.post(name, "more", user=job, thread="a").result(WAIT_S) == "2: more"
 
 
+@contextmanager
+def between_commands(client: ClusterClient, model: ScriptedModel, name: str, is_delegated: bool) -> Iterator[None]:
+    """Hold a deep agent between two commands. Afterwards, check its files, and that the first was not repeated."""
+    job, url = unique_name("job"), model.environment["OPENAI_BASE_URL"]
+
+    def execute(word: str, then: str = "") -> list[dict[str, Any]]:
+        """The model server counts the command's visit even if its files are lost."""
+        visit = f"""curl -fs --noproxy '' {url}/visit -d '{{"place": "{job}/{word}"}}'"""
+        return [call("execute", command=f"{visit}; echo {word} >> log; {then}")]
+
+    write = [call("write_file", file_path="/workspace/log", content="zero\n")]
+    message = script(job, write, execute("one"), execute("two", "cat log"), "done")
+    if is_delegated:
+        delegate = [call("task", description=message, subagent_type="general-purpose")]
+        message = script(f"{job}-outer", delegate, [call("execute", command="cat log")], "done")
+    model.hold(f"{job}/model/2")
+    task = client.tasks.submit(name, {"message": message}, user=job)
+    model.wait_held(f"{job}/model/2")
+    yield
+    assert task.result(2 * WAIT_S)[-1].startswith("zero\none\ntwo\n")
+    assert model.visits(job) == {"one": 1, "two": 1, "model/0": 1, "model/1": 1, "model/2": 2, "model/3": 1}
+
+
 @pytest.mark.behaviour
 def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterClient, model: ScriptedModel) -> None:
     """All cases share one kill, because a new worker takes long to import the frameworks."""
@@ -139,11 +165,10 @@ def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterC
         cases.enter_context(third_tool_of_graph(client, model, "langgraph_blocking", is_parallel=True))
         for name in TURNS:
             cases.enter_context(turn_of_thread(client, model, name))
-        for worker in cluster.worker_ids:  # Or the second could take over a turn before it is killed.
-            psutil.Process(cluster.process(worker).process_id).suspend()
-        for worker in cluster.worker_ids:
-            cluster.kill(worker)
-        cluster.start(cluster.worker_ids)
+        for name, is_delegated in ("chat", False), ("plain_chat", False), ("chat", True):
+            cases.enter_context(between_commands(client, model, name, is_delegated))
+        cluster.kill("w1")
+        cluster.start(["w1"])
         cluster.wait_ready()
         wait_for_instances(cluster)
 

@@ -8,16 +8,12 @@ import re
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
 from langchain_tests.integration_tests import SandboxIntegrationTests
 
-from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.model.errors import InvalidRequest
-from tests.support.app_cluster import app_cluster
 from tests.support.apps import deep_agent
 from tests.support.samples import block
 from tests.support.servers.scripted_model import ScriptedModel, call, script
@@ -107,37 +103,3 @@ async def test_a_handler_must_open_the_workspace(job: str) -> None:
             await tester.run(
                 deep_agent.forgetful, {"message": script(job, [call("execute", command="ls")], "")}, user=job
             )
-
-
-def test_a_kill_between_tool_calls_repeats_no_command_and_restores_the_files(
-    tmp_path: Path, model: ScriptedModel, job: str
-) -> None:
-    """Each command visits the model server, which counts it even if the command's files are lost."""
-    url, tasks = model.environment["OPENAI_BASE_URL"], {}
-    sandbox = SandboxSettings(allowed_hosts=(url.split("/")[2],))
-
-    def execute(place: str, command: str) -> list[dict[str, Any]]:
-        return [
-            call("execute", command=f"""curl -fs --noproxy '' {url}/visit -d '{{"place": "{place}"}}'; {command}""")
-        ]
-
-    with app_cluster(
-        tmp_path, f"{deep_agent.__name__}:app", workers=1, change=lambda config: replace(config, sandbox=sandbox)
-    ) as cluster:
-        for case, handler in {"async": "chat", "plain": "plain_chat", "subagent": "chat"}.items():
-            name = f"{job}-{case}"
-            write = [call("write_file", file_path="/workspace/log", content="zero\n")]
-            commands = execute(f"{name}/one", "echo one >> log"), execute(f"{name}/two", "echo two >> log; cat log")
-            model.hold(f"{name}/model/2")
-            message = script(name, write, *commands, "done")
-            if case == "subagent":
-                delegate = [call("task", description=message, subagent_type="general-purpose")]
-                message = script(job, delegate, [call("execute", command="cat log")], "done")
-            tasks[name] = cluster.client().tasks.submit(handler, {"message": message}, user=name)
-        for name in tasks:
-            model.wait_held(f"{name}/model/2")
-        cluster.kill("w1")
-        cluster.start(["w1"])
-        for name, task in tasks.items():
-            assert task.result(2 * WAIT_S)[-1].startswith("zero\none\ntwo\n")
-            assert model.visits(name) == {"one": 1, "two": 1, "model/0": 1, "model/1": 1, "model/2": 2, "model/3": 1}

@@ -186,6 +186,7 @@ async def test_a_crash_repeats_no_finished_call_or_output(model: ScriptedModel, 
     assert {place: count for place, count in model.visits(job).items() if count != 1} == {"3": 2}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", STREAMS)
 async def test_half_a_reply_is_retracted(model: ScriptedModel, name: str) -> None:
     job = unique_name("job")
@@ -361,6 +362,7 @@ async def test_an_answer_is_void_once_the_thread_has_changed(change: str) -> Non
         assert json.dumps(tester.state["ann"]) == state
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_prebuilt", [False, True])
 async def test_a_message_during_an_approval_leaves_no_tool_call_unanswered(
     model: ScriptedModel, job: str, is_prebuilt: bool
@@ -457,6 +459,7 @@ async def test_incremental_channels_survive_a_prune(kind: str) -> None:
             assert await tester.run("pruning", user="ann") == ["in", "out"] * turns
 
 
+@pytest.mark.full
 async def test_a_message_of_several_megabytes() -> None:
     large = random.Random(0).randbytes(1_500_000).hex()
     graph = durable(build(lambda state: {"log": [large] if len(state["log"]) == 1 else []}))
@@ -472,6 +475,7 @@ async def test_a_message_of_several_megabytes() -> None:
         assert await tester.run("turn", {"value": "new"}, user="ann") == ["new", large]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("turns", [20, pytest.param(100, marks=pytest.mark.campaign)])
 async def test_storage_is_proportional_to_the_turns(turns: int) -> None:
     """The state and the journals, with an approval in each turn, and the whole state in a Send and in each chunk."""
@@ -599,12 +603,14 @@ async def test_a_retry_restores_the_files_of_finished_nodes() -> None:
         assert await tester.run("edit", user="ann", task_id="1") == calls == ["a", "b", "c"]
 
 
+@pytest.mark.full
 async def test_plain_nodes_do_not_wait_for_a_thread() -> None:
     everyone = threading.Barrier(40, timeout=WAIT_S)
     async with serve(durable(build(lambda _: {"log": [everyone.wait()]}))) as tester:
         await asyncio.gather(*(tester.run("turn", user=f"user{number}") for number in range(40)))
 
 
+@pytest.mark.full
 async def test_the_events_of_a_prebuilt_agent_are_replayed(model: ScriptedModel) -> None:
     job, attempts = unique_name("job"), []
     chat = ChatOpenAI(model="scripted", default_headers={"Connection": "close"})

@@ -43,6 +43,8 @@ from worker_agent.integrations.langgraph import ThreadChanged, durable
 from worker_agent.runtime.outages import find_outage
 from worker_agent.testing import AppTester
 
+pytestmark = pytest.mark.full
+
 THREAD: Any = {"configurable": {"thread_id": "t"}}
 
 

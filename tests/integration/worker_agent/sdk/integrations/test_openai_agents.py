@@ -80,6 +80,7 @@ async def test_the_next_turn_has_the_context_and_the_last_agent(job: str, resume
             assert await tester.run("turn", {"message": "hi"}, user="ann") == [*kept, "hi"]
 
 
+@pytest.mark.full
 async def test_streamed_events_are_live_and_come_again_in_a_replay(model: ScriptedModel, job: str) -> None:
     """What the handler emits for them is not doubled by a wait or by a reply that breaks off."""
     message = script(job, [call("pay", place=f"{job}/pay")], "a b c d e f")
@@ -105,6 +106,7 @@ async def test_streamed_events_are_live_and_come_again_in_a_replay(model: Script
     assert model.visits(job) == {"model/0": 1, "pay": 1, "model/1": 2}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("on_stream", [None, lambda _: None])
 async def test_an_agent_used_as_a_tool_has_steps_and_approvals(model: ScriptedModel, job: str, on_stream: Any) -> None:
     boss = Agent(name="boss", model="gpt-4o", tools=[agent.as_tool("shop", "", on_stream=on_stream)])
@@ -120,6 +122,7 @@ async def test_an_agent_used_as_a_tool_has_steps_and_approvals(model: ScriptedMo
     assert model.visits(job) == {"model/0": 1, "model/1": 1, **twice}
 
 
+@pytest.mark.full
 async def test_a_guardrails_model_call_is_a_step_and_its_tripwire_retracts_the_reply(
     model: ScriptedModel, job: str
 ) -> None:
@@ -212,6 +215,7 @@ def traces() -> Iterator[Traces]:
     get_trace_provider().set_disabled(True)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("stream", [True, False])
 async def test_a_replay_adds_nothing_to_the_trace(traces: Traces, job: str, stream: bool) -> None:
     message = script(job, [call("work", place=job)], [call("pay", place=job)], "done")
@@ -228,6 +232,7 @@ async def test_a_replay_adds_nothing_to_the_trace(traces: Traces, job: str, stre
     assert plain["response"] == 3
 
 
+@pytest.mark.full
 async def test_a_tools_timeout_is_recorded(model: ScriptedModel, job: str) -> None:
     calls = []
 

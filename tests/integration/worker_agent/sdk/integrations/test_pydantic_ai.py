@@ -32,6 +32,7 @@ async def test_outside_a_task_the_agent_runs_as_usual() -> None:
     assert (await agent.run("hi")).output == "1: hi"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("method", ["run_stream", "iter"])
 async def test_the_other_ways_to_run_an_agent_are_durable(model: ScriptedModel, job: str, method: str) -> None:
     agent = make_agent()
@@ -53,6 +54,7 @@ async def test_the_other_ways_to_run_an_agent_are_durable(model: ScriptedModel, 
     assert model.visits(job) == dict.fromkeys(["model/0", "model/1", "model/2", "work", "pay"], 1)
 
 
+@pytest.mark.full
 async def test_concurrent_runs_get_their_own_results(model: ScriptedModel, job: str) -> None:
     agent, seen = make_agent(), []
     messages = [script(f"{job}/{name}", [call("work", place=job)], name) for name in "aab"]
@@ -68,6 +70,7 @@ async def test_concurrent_runs_get_their_own_results(model: ScriptedModel, job: 
     assert model.visits(job) == {"a/model/0": 2, "a/model/1": 2, "b/model/0": 1, "b/model/1": 1}
 
 
+@pytest.mark.full
 async def test_an_agent_in_a_tool_has_steps_and_approvals(model: ScriptedModel, job: str) -> None:
     boss, helper = make_agent(), make_agent()
 
@@ -104,6 +107,7 @@ async def test_a_resume_token_names_a_signal(model: ScriptedModel, job: str, is_
     assert (len(asked), "pay" in model.visits(job)) == (1, is_answered)
 
 
+@pytest.mark.full
 async def test_a_history_keeps_binary_content() -> None:
     agent = Agent(TestModel(), name="viewer", capabilities=[Durability()])
 

@@ -18,6 +18,8 @@ from worker_agent.tasks.executor.attempt import PATIENCE_S
 from worker_agent.testing import AppTester
 from worker_agent.testing.attempt import MemoryAttempt
 
+pytestmark = pytest.mark.full
+
 
 class Engine:
     """Recovers a run in a new task, whose first attempt stores a copy of the run's journal and fails."""
