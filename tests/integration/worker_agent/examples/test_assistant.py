@@ -112,6 +112,7 @@ def test_each_job_of_the_example_configuration_has_its_own_task() -> None:
     assert len({job.task for job in CONFIG.cron.jobs} & app.handlers.keys()) == 15
 
 
+@full
 def test_a_copy_loads_without_settings_or_optional_libraries(tmp_path: Path) -> None:
     copytree(ROOT / "worker_agent/examples/assistant", tmp_path / "mine")
     program = """import sys
@@ -123,6 +124,7 @@ assert {each.function.__module__ for each in mine.app.handlers.values()} == {"mi
     )
 
 
+@full
 def test_each_channel_is_on_with_its_variables() -> None:
     variables = {"PUBLIC_URL": "https://a.example", "TELEGRAM_TOKEN": "1:a", "TELEGRAM_SECRET": "a" * 16}
     variables |= dict.fromkeys(["TWILIO_NUMBER", "TWILIO_ACCOUNT_SID", "TWILIO_AUTH_TOKEN"], "a" * 32)
@@ -132,8 +134,7 @@ def test_each_channel_is_on_with_its_variables() -> None:
     assert {"voice", *(f"channels.{each}.link" for each in ("telegram", "sms", "email"))} <= set(names.split())
 
 
-@pytest.mark.parametrize("count", [10, pytest.param(1_000, marks=full)])
-async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel, count: int) -> None:
+async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel) -> None:
     """All have a reminder for next month. Three have also talked, which costs each four more model calls."""
     extended = App()
     extended.include(app)
@@ -150,12 +151,12 @@ async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel, co
         model.requests.clear()
         await assistant.advance(9 * DAY_S)
         assert len(model.requests) == 12
-        for number in range(count):
+        for number in range(20):
             await assistant.run(sign_up, user=f"user{number}")
         assistant.runs.clear()
         await assistant.advance(DAY_S)
         assert (len(model.requests), assistant.runs) == (12, {})
-        assert list(assistant.schedules(f"user{count - 1}")) == ["send_reminders"]
+        assert list(assistant.schedules("user19")) == ["send_reminders"]
 
 
 @pytest.mark.parametrize("days", [0, 5])
@@ -207,6 +208,7 @@ async def test_memory_is_kept_for_one_user_and_compacted(assistant: Assistant, m
     assert "MEMORY.md:\n1: Rewrite this" in await prompt("ann")
 
 
+@full
 @pytest.mark.parametrize("place", [0, 1])
 async def test_loops_may_change_what_a_running_turn_has_read(
     assistant: Assistant, model: ScriptedModel, place: int

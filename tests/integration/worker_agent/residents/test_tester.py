@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.apps.residents import app
+from tests.support.waiting import eventually
 from worker_agent.testing import AppTester
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("bubblewrap")]
@@ -33,3 +34,46 @@ async def test_the_hook_keeps_a_program_awake_or_has_it_woken() -> None:
         assert (await tell(tester, sleep=tester.now().timestamp() + 7200))["run"] == first["run"]
         await tester.advance(3 * 3600)
         assert len((await tell(tester))["starts"]) == 3
+
+
+async def test_concurrent_turns_run_one_at_a_time() -> None:
+    async with AppTester(app) as tester:
+        orders = [{"order": {"say": str(each), "pause_s": 0.02}} for each in range(8)]
+        replies = await asyncio.gather(*(tester.run("tell_at_once", each, user="ann") for each in orders))
+        assert sorted(len(each["messages"]) for each in replies) == list(range(1, 9))
+
+
+async def test_an_interrupted_turn_is_undone_and_repeated() -> None:
+    async with AppTester(app) as tester:
+        first = tester.send("tell", {"order": {"say": "one", "pause_s": 1}}, user="ann")
+        await eventually("the turn has begun", lambda: tester.output)
+        second = tester.send("tell", {"order": {"say": "two"}}, user="ann", on_busy="interrupt")
+        for each in (first, second):
+            await tester.result(each)
+        assert sorted((await tell(tester))["messages"]) == ["one", "two"]
+
+
+async def test_a_failed_turn_is_undone_before_its_retry() -> None:
+    async with AppTester(app) as tester:
+        first, arguments = await tell(tester, say="one"), {"order": {"say": "two", "fails_until": 1}}
+        with pytest.raises(RuntimeError, match="the turn failed"):
+            await tester.run("tell", arguments, user="ann", task_id="t")
+        second = await tester.run("tell", arguments, user="ann", task_id="t")
+        assert second["messages"] == ["one", "two"]
+        assert second["run"] != first["run"]
+
+
+async def test_a_replay_repeats_no_turn_of_two_residents() -> None:
+    async with AppTester(app) as tester:
+        with pytest.raises(RuntimeError, match="again"):
+            await tester.run("tell_both", {"text": "hello"}, user="ann", task_id="t")
+        assert await tester.run("tell_both", {"text": "hello"}, user="ann", task_id="t") == [["hello"], ["hello"]]
+        for name in ("notes", "other"):
+            assert (await tester.run("tell", {"order": {}, "resident": name}, user="ann"))["messages"] == ["hello"]
+
+
+async def test_a_turn_may_be_inside_a_step_but_not_inside_a_turn() -> None:
+    async with AppTester(app) as tester:
+        assert await tester.run("tell_inside", {"outer": "step"}, user="ann") == ["step"]
+        with pytest.raises(Exception, match="in another turn"):
+            await tester.run("tell_inside", {"outer": "turn"}, user="ann")

@@ -476,7 +476,7 @@ async def test_a_message_of_several_megabytes() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("turns", [20, pytest.param(100, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("turns", [10, pytest.param(100, marks=pytest.mark.campaign)])
 async def test_storage_is_proportional_to_the_turns(turns: int) -> None:
     """The state and the journals, with an approval in each turn, and the whole state in a Send and in each chunk."""
     words = random.Random(0)

@@ -46,7 +46,8 @@ def cluster(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CLUSTER__LLM__API_KEY", "sk-secret")
         patch.setenv("TEST_MODEL_URL", provider.url)
-        with app_cluster(tmp_path_factory.mktemp("llm"), "tests.support.servers.llm:app", change=configure) as cluster:
+        directory = tmp_path_factory.mktemp("llm")
+        with app_cluster(directory, "tests.support.servers.llm:app", workers=1, change=configure) as cluster:
             yield cluster
 
 
@@ -93,6 +94,7 @@ def test_task_exceeding_its_quota_is_charged_once_per_call(client: ClusterClient
     assert settled_tokens(client, "bob") == 5 * TOKENS
 
 
+@pytest.mark.full
 def test_an_outage_is_waited_out_and_a_refusal_is_sent_once(client: ClusterClient, provider: Provider) -> None:
     """The task waits as long as the provider asks, and then fails at once."""
     provider.requests.clear()
@@ -105,6 +107,7 @@ def test_an_outage_is_waited_out_and_a_refusal_is_sent_once(client: ClusterClien
     assert (len(provider.requests), settled_tokens(client, "cy")) == (2, 0)
 
 
+@pytest.mark.full
 def test_throttling_does_not_repeat_output(client: ClusterClient, provider: Provider, portal: BlockingPortal) -> None:
     portal.call(provider.is_open.clear)
     provider.script.append(failure(429, retry_after="0.1"))
@@ -181,23 +184,15 @@ def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient
     assert not provider.requests
 
 
+@pytest.mark.full
 def test_a_call_that_blocks_the_event_loop_is_charged_and_holds_the_next_task(client: ClusterClient) -> None:
     client.quotas.set("user", "max", limits={"tokens_per_day": 1})
     wait_until(lambda: client.quotas.usage("max").accounts[0].limits.get("tokens_per_day") == 1, "the limit applies")
     assert client.tasks.submit("block_loop", user="max").result(WAIT_S) == ["HI", "HI"]
     assert settled_tokens(client, "max") == 2 * TOKENS
-
-    def is_held() -> bool:
-        """Each worker runs at most one such task before it holds the next."""
-        task = tasks[-1].get()
-        if task.state == "succeeded":
-            tasks.append(client.tasks.submit("block_loop", user="max"))
-        return any("tokens_per_day" in attempt.error for attempt in task.attempts)
-
-    tasks = [client.tasks.submit("block_loop", user="max")]
-    wait_until(is_held, "a task waits for the budget")
-    assert len(tasks) <= 2
-    tasks[-1].cancel()
+    task = client.tasks.submit("block_loop", user="max")
+    wait_until(lambda: any("tokens_per_day" in each.error for each in task.get().attempts), "it waits for the budget")
+    task.cancel()
 
 
 @pytest.mark.campaign

@@ -76,7 +76,7 @@ async def ending(tasks: Tasks, function: Callable[[], Any]) -> Any:
     return found
 
 
-@pytest.mark.parametrize("client", [*CLIENTS, with_ctx])
+@pytest.mark.parametrize("client", [with_ctx, *(pytest.param(each, marks=pytest.mark.full) for each in CLIENTS)])
 async def test_the_status_decides(tasks: Tasks, provider: Provider, client: Any) -> None:
     """Every client's error for a status has the same meaning, with the provider's delay."""
     for status in (401, 402, 408, 429, 500, 503, 529, 400, 403, 404, 422):
@@ -86,6 +86,7 @@ async def test_the_status_decides(tasks: Tasks, provider: Provider, client: Any)
         assert type(found) is ModelRefusal if status in (400, 403, 404, 422) else found.delay_s == 7
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_a_failed_connection_keeps_its_cause(
     tasks: Tasks, provider: Provider, client: Any, monkeypatch: pytest.MonkeyPatch
@@ -111,6 +112,7 @@ async def test_a_failed_connection_keeps_its_cause(
     assert "llm.invalid is unreachable: DNS: Name or service not known" in await fault("http://llm.invalid/v1")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("client", CLIENTS)
 async def test_a_timeout_uses_an_attempt(tasks: Tasks, provider: Provider, client: Any) -> None:
     """The provider has the request, so it is paid for."""

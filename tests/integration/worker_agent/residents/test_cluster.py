@@ -1,4 +1,4 @@
-"""Resident programs on the stateless instances w3 and w4, through faults, deployments and their users' limits."""
+"""Resident programs on the stateless instances w3 and w4, which each have room for two."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -9,14 +9,17 @@ from anyio.from_thread import start_blocking_portal
 
 from coordinator.client import ClusterClient, TaskFailed
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.dev.local_cluster import LocalCluster
 from tests.integration.worker_agent.residents.observers import APP, Beacon, directory_of, tell
 from tests.support.app_cluster import app_cluster, wait_for_instances
+from tests.support.apps.residents import MEMORY_MB
 from tests.support.cluster import unique_name
 from tests.support.faults.freezing import frozen
 from tests.support.owners import owner_of
 from tests.support.servers.llm import TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.residents.connections import RESPONSE_BYTES_MAX
 
 pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
@@ -42,7 +45,7 @@ def cluster(
         return replace(
             config,
             llm=replace(config.llm, base_url=provider.url),
-            sandbox=replace(config.sandbox, allowed_hosts=(beacon.address,)),
+            sandbox=replace(config.sandbox, allowed_hosts=(beacon.address,), residents_bytes_max=2 * MEMORY_MB << 20),
             workers=(*(replace(w, app="") for w in owners), *(replace(w, stateless=True) for w in instances)),
         )
 
@@ -67,6 +70,9 @@ def user(client: ClusterClient) -> Iterator[str]:
 
 def used_tokens(client: ClusterClient, user: str) -> float:
     return client.quotas.usage(user).accounts[0].usage.get("tokens_per_day", 0)
+
+
+# Faults, deployments and limits
 
 
 def test_model_calls_are_charged_once_and_a_turn_waits_out_an_outage(
@@ -161,3 +167,75 @@ def test_a_hook_that_crashes_its_process_backs_off(client: ClusterClient, user: 
     client.secrets.set("key", "crash the handler", user=user)
     with pytest.raises(TaskFailed, match=r"resident notes cannot run.*the handler process died"):
         tell(client, user)
+
+
+# Turns. They come last, because they leave their programs running.
+
+
+def test_a_program_stays_warm_and_its_turns_go_straight_to_it(client: ClusterClient) -> None:
+    user = unique_name("ann")
+    first = tell(client, user, say="one")
+    task = client.tasks.submit("tell", {"order": {"say": "two"}}, user=user)
+    second = task.result(timeout_s=WAIT_S)
+    assert (second["run"], second["messages"]) == (first["run"], ["one", "two"])
+    assert len(task.wait(WAIT_S).attempts) == 1
+    assert tell(client, unique_name("bob"))["messages"] == []
+
+
+def test_a_message_that_crashes_the_program_fails_alone(client: ClusterClient) -> None:
+    tell(client, user := unique_name("ann"), say="one")
+    with pytest.raises(TaskFailed, match="the connection to resident notes broke"):
+        tell(client, user, say="poison", crash=True)
+    with pytest.raises(TaskFailed, match="the connection to resident notes broke"):
+        tell(client, user, say="large", allocate_mb=2 * MEMORY_MB, pause_s=WAIT_S)
+    with pytest.raises(TaskFailed, match="exited with status 4"):
+        tell(client, user, say="half", break_off=0.5)  # The reply looks complete.
+    assert tell(client, user, say="two")["messages"] == ["one", "two"]
+
+
+def test_turns_for_two_instances_in_one_task_group_both_finish(client: ClusterClient) -> None:
+    task = client.tasks.submit("tell_in_group", {"text": "hello"}, user=(user := unique_name("ann")))
+    task.result(timeout_s=WAIT_S)
+    assert tell(client, user)["messages"] == ["hello"]
+    other = client.tasks.submit("tell", {"order": {}, "resident": "other"}, user=user)
+    assert other.result(WAIT_S)["messages"] == ["hello"]
+
+
+def test_a_turn_that_is_cancelled_during_its_write_is_not_repeated(client: ClusterClient) -> None:
+    task = client.tasks.submit("tell_and_cancel", {"text": "once"}, user=(user := unique_name("ann")))
+    task.result(timeout_s=WAIT_S)
+    assert "again" in str([each.error for each in task.get().attempts])
+    assert tell(client, user)["messages"] == ["once"]
+
+
+def test_a_program_that_answers_too_much_or_never_is_cut_off(client: ClusterClient) -> None:
+    tasks, user = client.tasks, unique_name("ann")
+    for order, bytes_max in (({"compress_mb": 20}, 1 << 20), ({"endless": True}, RESPONSE_BYTES_MAX)):
+        assert tasks.submit("response_bytes", {"order": order}, user=user).result(WAIT_S) <= bytes_max
+    with pytest.raises(TaskFailed, match="timed out"):
+        tasks.submit("tell", {"order": {"say": "lost", "pause_s": WAIT_S}}, user=user, timeout_s=0.5).result(WAIT_S)
+    assert tell(client, user, say="one")["messages"] == ["one"]
+
+
+def test_more_users_than_fit_take_turns_in_memory(client: ClusterClient) -> None:
+    users = [unique_name("user") for _ in range(7)]
+    for count, text in enumerate("ab", 1):
+        tasks = [client.tasks.submit("tell", {"order": {"say": text}}, user=user) for user in users]
+        replies = [each.result(timeout_s=WAIT_S) for each in tasks]
+        assert all(each["messages"] == list("ab")[:count] for each in replies)
+    assert sum(len(each["starts"]) for each in replies) >= len(users) + 3
+
+
+def test_a_program_that_cannot_start_backs_off_and_fails_its_turns(client: ClusterClient) -> None:
+    user = unique_name("ann")
+    client.secrets.set("key", "crash", user=user)
+    for _ in range(2):
+        with pytest.raises(TaskFailed, match=r"resident notes cannot run.*status 1.*cannot read my settings"):
+            tell(client, user)
+    (dead,) = [each for each in client.queues.dead().tasks if each.user == user and each.name == "notes"]
+    assert len(dead.attempts) == 3
+
+
+def test_only_an_owner_starts_a_resident(client: ClusterClient) -> None:
+    with pytest.raises(InvalidRequest, match="notes is a resident program"):
+        client.tasks.submit("notes", user="ann")
