@@ -49,23 +49,15 @@ MASTER_TIMERS = {
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     site = tmp_path_factory.mktemp("site")
     if sys.platform != "win32":
         shutil.copy(Path(__file__).parents[2] / "support" / "timer_log.py", site / "sitecustomize.py")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
         with gateway_cluster(tmp_path_factory.mktemp("idle"), {}, {"stateless": True}) as cluster:
+            wait_for_instances(cluster)
             yield cluster
-
-
-@pytest.fixture
-def cluster(started: LocalCluster) -> LocalCluster:
-    """Return the cluster with both workers running."""
-    started.start()
-    started.wait_ready()
-    wait_for_instances(started)
-    return started
 
 
 def count_polls(cluster: LocalCluster, methods: str = POLLS) -> float:
@@ -130,15 +122,6 @@ def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluste
     assert count()["w1", "SessionDriver._set_timer"], "timers are being logged"
 
 
-def test_workers_do_not_fetch_the_changes_of_other_instances(cluster: LocalCluster) -> None:
-    """Otherwise a rolling restart of n instances would cost the masters n * n catalog fetches."""
-    wait_until_polls_stop(cluster)
-    before = count_polls(cluster, "GetCatalog")
-    cluster.stop(cluster.worker_ids[1:])
-    wait_until_polls_stop(cluster)
-    assert count_polls(cluster, "GetCatalog") == before
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")
 def test_only_stateless_workers_yield_the_cpu(cluster: LocalCluster) -> None:
     stateful, stateless = (psutil.Process(cluster.process(name).process_id) for name in cluster.worker_ids)
@@ -146,3 +129,15 @@ def test_only_stateless_workers_yield_the_cpu(cluster: LocalCluster) -> None:
     wait_until(lambda: stateless.nice() >= BACKGROUND_NICE, "a lower priority")
     assert all(child.nice() >= BACKGROUND_NICE for child in stateless.children())
     assert stateful.nice() == normal
+
+
+def test_workers_do_not_fetch_the_changes_of_other_instances(cluster: LocalCluster) -> None:
+    """Otherwise a rolling restart of n instances would cost the masters n * n catalog fetches.
+
+    This test comes last, because it stops a worker.
+    """
+    wait_until_polls_stop(cluster)
+    before = count_polls(cluster, "GetCatalog")
+    cluster.stop(cluster.worker_ids[1:])
+    wait_until_polls_stop(cluster)
+    assert count_polls(cluster, "GetCatalog") == before

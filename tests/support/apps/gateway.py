@@ -18,6 +18,8 @@ async def chat(ctx: Context, message: str) -> int:
     """Echo the words, and return the number of messages from this user."""
     for word in message.split():
         await ctx.emit(word)
+    if message == "slowly":
+        await asyncio.sleep(0.2)
     count: int = await ctx.state.get("count", 0) + 1
     await ctx.state.put("count", count)
     return count

@@ -307,6 +307,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 @pytest.mark.skipif(os.name != "posix", reason="kill -9")
 async def test_output_survives_a_kill_of_the_agent(tmp_path: Path) -> None:
     """After kill -9 of the agent's process the next one ends the run and still has what it printed."""

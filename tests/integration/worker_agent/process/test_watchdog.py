@@ -89,6 +89,7 @@ async def test_runs_of_a_killed_agent_end_with_its_lease(tmp_path: Path, is_grou
     assert it.lease_end_s < ended_s < it.lease_end_s + GRACE_S + WAIT_S
 
 
+@pytest.mark.full
 async def test_without_a_lease_the_runs_of_a_killed_agent_end_at_once(tmp_path: Path) -> None:
     """An agent whose lease is over, or was given back, leaves nothing to wait for."""
     async with host(tmp_path, lease_s=-math.inf, grace_s=0.0) as it:
@@ -109,6 +110,7 @@ def _any_lives(it: Host) -> bool:
     return any(is_alive(left) for left in (it.run, it.child, it.watchdog))
 
 
+@pytest.mark.full
 async def test_the_next_agent_ends_the_runs_itself(tmp_path: Path) -> None:
     """An agent that is back within the lease kills what the former left; its own runs are not the old watchdog's."""
     async with host(tmp_path) as it:

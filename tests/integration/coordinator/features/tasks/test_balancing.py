@@ -137,12 +137,14 @@ def test_weighted_round_robin_follows_the_weights(fleet: Fleet) -> None:
     assert Counter(fleet.route("weighted_round_robin", 18)) == {"w1": 12, "w2": 3, "w3": 3}
 
 
+@pytest.mark.full
 def test_consistent_hash_keeps_each_user_on_one_instance(fleet: Fleet) -> None:
     workers = fleet.route("consistent_hash", 20)
     assert set(workers) == WORKERS
     assert fleet.route("consistent_hash", 20) == workers
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("pool", ["least_connections", "power_of_two", "priority_queue"])
 def test_load_aware_balancers_avoid_a_busy_instance(fleet: Fleet, pool: str) -> None:
     with fleet.fault("hold", *WORKERS):
@@ -151,11 +153,13 @@ def test_load_aware_balancers_avoid_a_busy_instance(fleet: Fleet, pool: str) -> 
         assert not busy.intersection(fleet.route(pool, 15, priority="P4"))
 
 
+@pytest.mark.full
 def test_least_response_time_avoids_a_slow_instance(fleet: Fleet) -> None:
     (slow,) = fleet.route("least_response_time", 1, sleep_s=1)
     assert set(fleet.route("least_response_time", 15)) == WORKERS - {slow}
 
 
+@pytest.mark.full
 def test_random_with_retry_completes_on_another_instance(fleet: Fleet) -> None:
     with fleet.fault("errors", "w2"):
         assert set(fleet.route("random_with_retry", 30)) == {"w1", "w3"}
@@ -183,12 +187,14 @@ def test_a_failed_dependency_diverts_every_balancer(fleet: Fleet, capsys: pytest
         assert "w1 degraded ok ok ok failed dependencies: gmail_api failed" in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.full
 def test_a_shared_outage_does_not_stop_the_pool(fleet: Fleet) -> None:
     with fleet.fault("outage", *WORKERS):
         fleet.wait_verdict("degraded", *WORKERS)
         assert set(fleet.route("round_robin", 6)) == WORKERS
 
 
+@pytest.mark.full
 def test_a_hung_application_gets_no_tasks_until_it_recovers(fleet: Fleet) -> None:
     with fleet.fault("hang", "w2"):
         fleet.wait_routing(w2="unhealthy: application: timed out")

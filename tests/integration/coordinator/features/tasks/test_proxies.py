@@ -34,7 +34,7 @@ def executables() -> list[Path]:
 
 
 class Traffic:
-    """Users that chat through proxies, reuse connections and never retry."""
+    """Users that chat through proxies, reuse connections and never retry. Each always has a request in flight."""
 
     def __init__(self, http: aiohttp.ClientSession, scheme: str) -> None:
         self._http = http
@@ -80,7 +80,7 @@ class Traffic:
         url, sent = f"{self._scheme}://{proxy.address}/v1/tasks/chat?wait_s=45&user={uuid4()}", 0
         while not stop.is_set():
             sent += 1
-            async with self._http.post(url, json={"message": "hi"}) as response:
+            async with self._http.post(url, json={"message": "slowly"}) as response:
                 assert response.status == 200, (proxy.name, await response.text())
                 assert (await response.json())["result"] == sent, (proxy.name, await response.text())
                 self.served[proxy.name, response.headers["X-Instance-Id"]] += 1
