@@ -351,6 +351,7 @@ async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: FakeMaste
     assert end == End(0, "the masters closed the session permanently: w1 has left")
 
 
+@pytest.mark.full
 async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path: Path, master: FakeMaster) -> None:
     """An assignment that cannot be persisted is neither applied nor reported until the disk recovers."""
     in_the_way = tmp_path / "data" / "w1" / "assignment.bin.new"
@@ -463,6 +464,7 @@ async def test_sigterm_ends_the_process_cleanly(master: FakeMaster, start_proces
     assert "Traceback" not in errors
 
 
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM that a process can catch")
 async def test_a_second_signal_ends_the_process_at_once(master: FakeMaster, start_process: Start) -> None:
     """A second signal exits without waiting for a Farewell."""
@@ -514,6 +516,7 @@ async def test_wrong_cluster_gives_a_one_line_error(master: FakeMaster, start_pr
     assert errors.splitlines()[-1] == f"worker-agent: master {master.address} refuses this worker: {master.refusal}"
 
 
+@pytest.mark.full
 async def test_data_of_another_cluster_is_refused(master: FakeMaster, start_process: Start) -> None:
     """A data directory from one cluster cannot be used in another."""
     agent = start_process()

@@ -23,7 +23,7 @@ from worker_agent.testing import AppTester
 
 
 @pytest.fixture
-def model(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedModel]:
+def model(monkeypatch: pytest.MonkeyPatch, small_trust_store: None) -> Iterator[ScriptedModel]:
     with scripted_model() as running:
         for name, value in running.environment.items():
             monkeypatch.setenv(name, value)

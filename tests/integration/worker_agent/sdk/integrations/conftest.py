@@ -21,7 +21,7 @@ def model() -> Iterator[ScriptedModel]:
 
 
 @pytest.fixture(autouse=True)
-def offline(model: ScriptedModel) -> None:
+def offline(model: ScriptedModel, small_trust_store: None) -> None:
     """Point every test at the scripted model, and keep the OpenAI Agents SDK from uploading traces."""
     agents.set_trace_processors([])
 

@@ -53,7 +53,7 @@ class Tasks(AppTester):
 
 
 @pytest.fixture
-async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Provider]:
+async def provider(monkeypatch: pytest.MonkeyPatch, small_trust_store: None) -> AsyncIterator[Provider]:
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
     async with Provider().serving() as serving:
         yield serving

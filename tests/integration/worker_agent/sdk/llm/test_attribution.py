@@ -32,7 +32,7 @@ KEYS = deque(["sk-1", "sk-2"])
 
 
 @pytest.fixture
-def provider() -> Iterator[Provider]:
+def provider(small_trust_store: None) -> Iterator[Provider]:
     """Serve from another thread, because some handlers block the test's event loop."""
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(Provider().serving()) as serving:
         yield serving
