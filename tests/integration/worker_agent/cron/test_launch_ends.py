@@ -20,6 +20,7 @@ from tests.integration.worker_agent.cron.test_launcher import (
     Desk,
     ack_of,
     has_declined,
+    order_of,
     script,
 )
 from tests.integration.worker_agent.cron.test_launcher_stops import known, stop_of
@@ -268,7 +269,7 @@ async def test_launches_are_declined_on_a_real_full_disk(tmp_path: Path, monkeyp
         ballast = fill(data)
         # What is left of the journal's last block takes some notes.
         for at in range(1, 200):
-            order = script("pass", at=at)
+            order = order_of("true", at=at)
             await desk.launcher.launch(order)
             answer = await desk.final(order)
             if answer.decline:

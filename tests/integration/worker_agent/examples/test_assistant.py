@@ -36,6 +36,19 @@ CONFIG = load(ROOT / "cluster.toml")
 ZONE = ZoneInfo("Asia/Tokyo")
 DRAFT = {"to": "Bob@example.com", "subject": "Lunch", "text": "Tomorrow?"}
 
+extended = App()
+extended.include(app)
+
+
+@extended.task
+async def sign_up(ctx: Context) -> None:
+    await tools.remind(ctx, "Rent", await ctx.now() + timedelta(days=30))
+
+
+@extended.task
+async def stop_checking_mail(ctx: Context) -> None:
+    await ctx.unschedule("check_mail")
+
 
 class Assistant(AppTester):
     """Counts the runs of each task, and talks as a user in Tokyo."""
@@ -75,7 +88,7 @@ def model(monkeypatch: pytest.MonkeyPatch, small_trust_store: None) -> Iterator[
 @asynccontextmanager
 async def running(**settings: Any) -> AsyncIterator[Assistant]:
     """Start at noon, and check at the end that no task has failed."""
-    async with Assistant(app, replace(CONFIG, **settings)) as assistant:
+    async with Assistant(extended, replace(CONFIG, **settings)) as assistant:
         assistant.runs = Counter()
         await assistant.advance_to(12)
         await assistant.use(call("set_clock", timezone=ZONE.key))
@@ -136,13 +149,6 @@ def test_each_channel_is_on_with_its_variables() -> None:
 
 async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel) -> None:
     """All have a reminder for next month. Three have also talked, which costs each four more model calls."""
-    extended = App()
-    extended.include(app)
-
-    @extended.task
-    async def sign_up(ctx: Context) -> None:
-        await tools.remind(ctx, "Rent", await ctx.now() + timedelta(days=30))
-
     async with Assistant(extended, CONFIG, replay=False) as assistant:
         assistant.runs = Counter()
         await assistant.advance_to(20)  # Outside the default quiet hours.
@@ -314,7 +320,7 @@ async def test_an_unanswered_mail_is_chased(assistant: Assistant, address: str, 
         assert await assistant.result(turn) == "Done."
     servers.deliver(address, b"From: bob@example.com\r\nSubject: Re: Lunch\r\n\r\nYes")
     await assistant.advance(600)
-    del assistant.secrets["ann"]["mail_password"]  # Saves 400 logins.
+    await assistant.run(stop_checking_mail, user="ann")  # Saves 400 checks.
     await assistant.advance(3 * DAY_S + 2 * HOUR_S)
     assert assistant.told("You have had") == ["You have had no reply from cat@example.com for three days."]
 
