@@ -42,7 +42,7 @@ class AccessPolicy(Record, proto="access.AccessPolicy"):
     members: Sequence[str] = field(default_factory=list)
     """The workers that have registered or enrolled, and have not left."""
     enrolled_keys: Mapping[str, builtins.bytes] = field(default_factory=dict)
-    """A hash of the key and terms of workers that joined with a token, by id."""
+    """A hash of the key and constraints of workers that joined with a token, by id."""
     trust_bundle: builtins.bytes = b""
     """See TrustBundle."""
     weights: Mapping[str, float] = field(default_factory=dict)
@@ -146,7 +146,7 @@ LaunchState: TypeAlias = Literal[
 - `"lost"`: Its worker was lost and no attempt was left.
 - `"missed"`: It could not be started in time.
 - `"skipped"`: It did not run because of a policy, a pause or a schedule change.
-- `"waiting"`: It is committed and waiting for an earlier run, a retry backoff, its turn, or a free worker
+- `"waiting"`: It is committed and waiting for an earlier run, a retry backoff, a catch-up, or a free worker
   slot.
 - `"cancelled"`: It was cancelled before or during the run.
 """
@@ -482,7 +482,7 @@ class CronJobSpec(Record, proto="types.CronJobSpec"):
     """ALL: how many launches one catch-up may make."""
     start_deadline_s: float = 0.0
     """Maximum start delay in seconds, after which `catch_up` applies. It also limits the wait for a free worker
-    slot. Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or for a turn in a catch-up does not
+    slot. Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or in a catch-up queue does not
     count."""
     retry: RetryPolicy = ""
     """When a launch may be tried again."""
@@ -1327,7 +1327,7 @@ class ListJobsResponse(Record, proto="cron.ListJobsResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class WorkerTerms(Record, proto="enrolment_types.WorkerTerms"):
+class WorkerConstraints(Record, proto="enrolment_types.WorkerConstraints"):
     """The settings that a worker may not choose. In a token, unset ones come from the masters' configuration."""
 
     holds_shards: bool = False
@@ -1360,7 +1360,7 @@ class JoinTokenRecord(Record, proto="enrolment_types.JoinTokenRecord"):
     """How many more workers it admits."""
     expires_unix_ms: int = 0
     """It is rejected from this time on."""
-    terms: WorkerTerms = field(default_factory=WorkerTerms._absent)
+    constraints: WorkerConstraints = field(default_factory=WorkerConstraints._absent)
     """What it admits a worker as."""
     admits_master: bool = False
     """Whether the worker that it admits may fetch the CA's key, to start a master."""
@@ -1951,7 +1951,7 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     """One run of a task."""
 
     number: int = 0
-    """Starts at 1, and continues after a replay."""
+    """Starts at 1, and continues after a redrive."""
     instance_id: str = ""
     """The worker."""
     incarnation: str = ""
@@ -2098,7 +2098,7 @@ class Task(Record, proto="task.Task"):
     outputs: int = 0
     """Stored entries in its output log."""
     run_unix_ms: int = 0
-    """When it was submitted or last replayed."""
+    """When it was submitted or last redriven."""
     caller_id: str = ""
     """See TaskSubmission."""
     trace_context: Mapping[str, str] = field(default_factory=dict)

@@ -26,7 +26,7 @@ from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.fair_lock import FairLock
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.pacing import count_items
+from coordinator.features.tasks.json_budget import count_items
 from worker_agent.errors import NeedsOwnProcess, Throttled
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.requests import Invocation
@@ -47,7 +47,7 @@ class ArgumentDecoder:
     """Decodes the arguments of one process's tasks. Costly ones are decoded one at a time, and users take turns."""
 
     def __init__(self) -> None:
-        self._turns = FairLock()
+        self._fair_lock = FairLock()
         self._refused: TTLCache[str, None] = TTLCache(1_000, PENALTY_S)
         self._held_bytes = Counter[str]()
 
@@ -71,7 +71,7 @@ class ArgumentDecoder:
         if handler.is_cheap(arguments):
             return handler.decode(arguments)
         cpu_s = cpu_s_max(len(arguments))
-        async with self._turns.hold(user):
+        async with self._fair_lock.hold(user):
             if user and user in self._refused:
                 raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
             if is_shared and await _has_many_items(arguments):

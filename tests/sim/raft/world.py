@@ -34,7 +34,7 @@ from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Protections
 from coordinator.core.raft.protocol.proposals import Proposals, error_of
 from coordinator.core.raft.storage import snapshot
-from coordinator.core.raft.storage.journal import Journal
+from coordinator.core.raft.storage.journal import RaftLog
 from coordinator.core.raft.transport import peers as transport
 from tests.sim.linearizability import Operation
 from tests.sim.raft import disk
@@ -44,7 +44,7 @@ from tests.sim.raft.faults import Faults, Plan
 from tests.sim.raft.master import Master
 from tests.sim.raft.net import Listener, Network
 from tests.sim.raft.operator import Operator
-from tests.sim.seeds import SeedFailed, replay
+from tests.sim.seeds import SeedFailed, reproduce
 
 LIVE_S_MAX = 3.0
 """Time limit after the last fault for electing a leader and committing a write."""
@@ -62,7 +62,7 @@ class Mutation:
     """Protections to disable in a run, to show that they are needed. By default all are enabled."""
 
     protections: Protections = Protections()  # noqa: RUF009 - frozen
-    journal_type: type[Journal] = WatchedJournal
+    journal_type: type[RaftLog] = WatchedJournal
     consensus_type: type[Consensus] = Consensus
     lies_about: tuple[str, ...] = ()
     """See Disk.lies_about."""
@@ -297,7 +297,7 @@ def _simulated(world: World) -> Iterator[None]:
 def run_seed(
     seed: int, plan: Plan | None = None, mutation: Mutation | None = None, world_type: type[World] = World
 ) -> World:
-    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
+    """Run one seed. Raise SeedFailed with the event log and the reproduction command on failure."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:
@@ -308,6 +308,6 @@ def run_seed(
         event_log = "\n".join(world.trace) if world is not None else ""
         raise SeedFailed(
             f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: "
-            f"{error}\n{event_log}\n{plan}\n" + replay(seed, world_type.test_file)
+            f"{error}\n{event_log}\n{plan}\n" + reproduce(seed, world_type.test_file)
         ) from error
     return world

@@ -111,6 +111,8 @@ class RabbitServer(_Server):
             f"RABBITMQ_ENABLED_PLUGINS_FILE={directory}/plugins",
             f"RABBITMQ_MNESIA_BASE={directory}/data",
             f"RABBITMQ_LOG_BASE={directory}/logs",
+            # Erlang's schedulers spin while they wait, which stretches the start to minutes on a busy machine.
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=+S 1 +sbwt none +sbwtdcpu none +sbwtdio none",
             "RUNNING_UNDER_SYSTEMD=1",  # Makes the script exec the server, so that signals reach it.
         ]
         self._epmd = _Server([*environment, "epmd"], epmd_port, directory / "epmd.log")

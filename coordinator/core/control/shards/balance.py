@@ -29,10 +29,10 @@ from dataclasses import dataclass
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
-from coordinator.core.control.proposals import Outcome, Proposals
-from coordinator.core.control.shards.stalls import Stalls
+from coordinator.core.control.proposals import ProposalOutcome, Proposals
+from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.throttle import RECHECK_S, MoveThrottle
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
@@ -74,7 +74,7 @@ class BalanceControl:
         now: Monotonic,
         planning: Planning | None = None,
         crowded: Callable[[], frozenset[str]] = frozenset,
-        stalls: Stalls | None = None,
+        stalls: FailedCopies | None = None,
         throttle: MoveThrottle | None = None,
         is_damped: Callable[[Monotonic], bool] = lambda now: False,
     ) -> None:
@@ -85,7 +85,7 @@ class BalanceControl:
         self._pending_plan: _PendingPlan | None = None
         self._initial_plan: Future[list[tuple[int, tuple[str, ...]]]] | None = None
         self._crowded = crowded
-        self._stalls = stalls if stalls is not None else Stalls()
+        self._stalls = stalls if stalls is not None else FailedCopies()
         self._throttle = throttle if throttle is not None else MoveThrottle(settings)
         self._initial = Proposals("assign", tokens)
         self._starts = Proposals("balance", tokens)
@@ -115,7 +115,7 @@ class BalanceControl:
 
     # Controller
 
-    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event."""
         match event:
             case Applied():
@@ -139,7 +139,7 @@ class BalanceControl:
                 pass
         return self._step(now, wall)
 
-    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
         return self._step(now, wall)
 
@@ -178,11 +178,11 @@ class BalanceControl:
 
     def _on_proposal_ended(self, now: Monotonic, event: ProposalEnded) -> None:
         assigned = self._initial.end(now, event)
-        if assigned is not None and (assigned.outcome is not Outcome.APPLIED or not self._unassigned):
+        if assigned is not None and (assigned.outcome is not ProposalOutcome.APPLIED or not self._unassigned):
             self._initial_plan = None
         started = self._starts.end(now, event)
-        if started is not None and started.outcome is not Outcome.APPLIED:
-            self._schedule_plan(now, 0.0 if started.outcome is Outcome.STALE else WAITING_S)
+        if started is not None and started.outcome is not ProposalOutcome.APPLIED:
+            self._schedule_plan(now, 0.0 if started.outcome is ProposalOutcome.STALE else WAITING_S)
 
     def _schedule_plan(self, now: Monotonic, after_s: float = 0.0) -> None:
         self._waiting, self._waiting_due = (), None
@@ -191,11 +191,11 @@ class BalanceControl:
 
     # Decisions
 
-    def _step(self, now: Monotonic, wall: WallMs) -> Step:
+    def _step(self, now: Monotonic, wall: WallMs) -> Reaction:
         if self._exclusions(now) != self._planned_exclusions:
             self._schedule_plan(now)
         if not self._state.cluster_id:
-            return Step()
+            return Reaction()
         settled_at = self._settled_at()
         is_waiting = bool(self._unassigned) and (settled_at is None or now < settled_at)
         actions: list[Action] = []
@@ -208,7 +208,7 @@ class BalanceControl:
                 actions += self._make_plan(now, wall)
             elif self._waiting_due is not None and now >= self._waiting_due:
                 actions += self._start_moves(now, self._waiting)
-        return Step(tuple(actions), self._next_wake(now, settled_at if is_waiting else None))
+        return Reaction(tuple(actions), self._next_wake(now, settled_at if is_waiting else None))
 
     def _settled_at(self) -> Monotonic | None:
         """Return when the initial assignment may start, or None if there are no workers."""
