@@ -87,10 +87,18 @@ def mail_variables(mail: MailServers) -> dict[str, str]:
     return {"MAIL_SERVERS": f"{mailbox.imap} {mailbox.smtp}", "SSL_CERT_FILE": shutil.copy(mail.ca_file, os.getcwd())}
 
 
+@pytest.fixture
+def mail() -> Iterator[MailServers]:
+    """Request this before `home`, which would hide the cache and have Dovecot downloaded again."""
+    with running_mail_servers() as servers:
+        yield servers
+
+
 @pytest.mark.full
-def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(bubblewrap: None, home: Path) -> None:
+def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(
+    bubblewrap: None, mail: MailServers, home: Path
+) -> None:
     with (
-        running_mail_servers() as mail,
         scripted_model() as model,
         linked_assistant(home, model.environment | mail_variables(mail)) as bot,
         connect() as cluster,
