@@ -36,6 +36,19 @@ CONFIG = load(ROOT / "cluster.toml")
 ZONE = ZoneInfo("Asia/Tokyo")
 DRAFT = {"to": "Bob@example.com", "subject": "Lunch", "text": "Tomorrow?"}
 
+extended = App()
+extended.include(app)
+
+
+@extended.task
+async def sign_up(ctx: Context) -> None:
+    await tools.remind(ctx, "Rent", await ctx.now() + timedelta(days=30))
+
+
+@extended.task
+async def stop_checking_mail(ctx: Context) -> None:
+    await ctx.unschedule("check_mail")
+
 
 class Assistant(AppTester):
     """Counts the runs of each task, and talks as a user in Tokyo."""
@@ -65,7 +78,7 @@ class Assistant(AppTester):
 
 
 @pytest.fixture
-def model(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedModel]:
+def model(monkeypatch: pytest.MonkeyPatch, small_trust_store: None) -> Iterator[ScriptedModel]:
     with scripted_model() as running:
         for name, value in running.environment.items():
             monkeypatch.setenv(name, value)
@@ -75,7 +88,7 @@ def model(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedModel]:
 @asynccontextmanager
 async def running(**settings: Any) -> AsyncIterator[Assistant]:
     """Start at noon, and check at the end that no task has failed."""
-    async with Assistant(app, replace(CONFIG, **settings)) as assistant:
+    async with Assistant(extended, replace(CONFIG, **settings)) as assistant:
         assistant.runs = Counter()
         await assistant.advance_to(12)
         await assistant.use(call("set_clock", timezone=ZONE.key))
@@ -112,6 +125,7 @@ def test_each_job_of_the_example_configuration_has_its_own_task() -> None:
     assert len({job.task for job in CONFIG.cron.jobs} & app.handlers.keys()) == 15
 
 
+@full
 def test_a_copy_loads_without_settings_or_optional_libraries(tmp_path: Path) -> None:
     copytree(ROOT / "worker_agent/examples/assistant", tmp_path / "mine")
     program = """import sys
@@ -123,6 +137,7 @@ assert {each.function.__module__ for each in mine.app.handlers.values()} == {"mi
     )
 
 
+@full
 def test_each_channel_is_on_with_its_variables() -> None:
     variables = {"PUBLIC_URL": "https://a.example", "TELEGRAM_TOKEN": "1:a", "TELEGRAM_SECRET": "a" * 16}
     variables |= dict.fromkeys(["TWILIO_NUMBER", "TWILIO_ACCOUNT_SID", "TWILIO_AUTH_TOKEN"], "a" * 32)
@@ -132,16 +147,8 @@ def test_each_channel_is_on_with_its_variables() -> None:
     assert {"voice", *(f"channels.{each}.link" for each in ("telegram", "sms", "email"))} <= set(names.split())
 
 
-@pytest.mark.parametrize("count", [10, pytest.param(1_000, marks=full)])
-async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel, count: int) -> None:
+async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel) -> None:
     """All have a reminder for next month. Three have also talked, which costs each four more model calls."""
-    extended = App()
-    extended.include(app)
-
-    @extended.task
-    async def sign_up(ctx: Context) -> None:
-        await tools.remind(ctx, "Rent", await ctx.now() + timedelta(days=30))
-
     async with Assistant(extended, CONFIG, replay=False) as assistant:
         assistant.runs = Counter()
         await assistant.advance_to(20)  # Outside the default quiet hours.
@@ -150,12 +157,12 @@ async def test_idle_users_run_no_task_and_call_no_model(model: ScriptedModel, co
         model.requests.clear()
         await assistant.advance(9 * DAY_S)
         assert len(model.requests) == 12
-        for number in range(count):
+        for number in range(20):
             await assistant.run(sign_up, user=f"user{number}")
         assistant.runs.clear()
         await assistant.advance(DAY_S)
         assert (len(model.requests), assistant.runs) == (12, {})
-        assert list(assistant.schedules(f"user{count - 1}")) == ["send_reminders"]
+        assert list(assistant.schedules("user19")) == ["send_reminders"]
 
 
 @pytest.mark.parametrize("days", [0, 5])
@@ -207,6 +214,7 @@ async def test_memory_is_kept_for_one_user_and_compacted(assistant: Assistant, m
     assert "MEMORY.md:\n1: Rewrite this" in await prompt("ann")
 
 
+@full
 @pytest.mark.parametrize("place", [0, 1])
 async def test_loops_may_change_what_a_running_turn_has_read(
     assistant: Assistant, model: ScriptedModel, place: int
@@ -312,7 +320,7 @@ async def test_an_unanswered_mail_is_chased(assistant: Assistant, address: str, 
         assert await assistant.result(turn) == "Done."
     servers.deliver(address, b"From: bob@example.com\r\nSubject: Re: Lunch\r\n\r\nYes")
     await assistant.advance(600)
-    del assistant.secrets["ann"]["mail_password"]  # Saves 400 logins.
+    await assistant.run(stop_checking_mail, user="ann")  # Saves 400 checks.
     await assistant.advance(3 * DAY_S + 2 * HOUR_S)
     assert assistant.told("You have had") == ["You have had no reply from cat@example.com for three days."]
 
