@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, settings
 from coordinator.dev import ports
 from tests.support.examples import examples
 from tests.support.waiting import WAIT_S
-from tools.dev.run_tests import COMPUTING_NICE
+from tools.dev.run_tests import COMPUTING_NICE, excludes_file
 
 STARVED_TIMEOUT_S = 1_500
 """`tools/test` gives some tests only the CPU time that the others leave, which can be a hundredth of a core."""
@@ -90,10 +90,27 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Collect tests/windows only on request, because its tests install services."""
+    """Do not import the files of other tiers. Collect tests/windows only on request, because it installs services."""
+    markers = config.getoption("markexpr")
     if collection_path == Path(__file__).with_name("windows"):
-        return not (os.name == "nt" and config.getoption("markexpr").startswith("windows"))
+        return not (os.name == "nt" and markers.startswith("windows"))
+    if collection_path.match("test_*.py") and excludes_file(markers, collection_path.read_text(encoding="utf-8")):
+        return True
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one process at a time import a test file. In a fresh clone, the others then find its bytecode."""
+    if sys.platform == "win32" or not (
+        isinstance(collector, pytest.Module) and hasattr(collector.config, "workerinput")
+    ):
+        return (yield)
+    import fcntl
+
+    with open(collector.path, "rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)  # After the deselection.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import random
 import zoneinfo
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -103,12 +104,11 @@ def compare(change: Change, walk: Walk, expression: str, start_s: int, end_s: in
     where = f"{expression!r} in {change.zone_name} around {change.at_s}"
     assert [moment // 1_000 for moment in found] == expected, where
     touched = {moment for moment, _, new in walk.moments if len(new) > 1}
-    shown = [local for _, local, _ in walk.moments]
-    twice = {local for local in shown if shown.count(local) > 1} if len(set(shown)) < len(shown) else set()
+    shown = Counter(local for _, local, _ in walk.moments)
     local_at = {moment: local for moment, local, _ in walk.moments}
     for second in expected if len(expected) <= 40 else ():
         note = clock_note(schedule, WallMs(second * 1_000))
-        if local_at[second] in twice:
+        if shown[local_at[second]] > 1:
             assert "occurs twice" in note, where
         elif second in touched and not fields.match(local_at[second]):
             assert "not exist" in note, where

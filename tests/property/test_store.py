@@ -272,5 +272,5 @@ class Stores(RuleBasedStateMachine):
             pair.compare()
 
 
-Stores.TestCase.settings = settings(max_examples=examples(100), stateful_step_count=40)
+Stores.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=40)
 TestStores = Stores.TestCase

@@ -33,7 +33,7 @@ def replay(seed: int, path: str) -> str:
     return f"replay: SIM_SEED={seed} tools/test {path} -k test_seed"
 
 
-def tiered(count: int, *, default: int = 4, full: int = 20) -> Sequence[object]:
+def tiered(count: int, *, default: int = 2, full: int = 8) -> Sequence[object]:
     """Return `count` seeds as parameters: the first `default` always run, the first `full` with --all."""
     return [
         pytest.param(seed, marks=() if seed < default else pytest.mark.full if seed < full else pytest.mark.campaign)

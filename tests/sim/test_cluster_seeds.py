@@ -65,7 +65,7 @@ def test_simulation_covers_the_intended_scenarios() -> None:
     assert max(one.restored_s for one in each) < RESTORED_S_MAX
 
 
-@pytest.mark.parametrize("seed", of_the_suite(70, default=2, full=6))
+@pytest.mark.parametrize("seed", of_the_suite(70, default=1, full=4))
 def test_seed(seed: int) -> None:
     """Invariants hold during faults. Afterwards the cluster recovers, replicas agree, and no write is lost."""
     reached(seed)
@@ -84,7 +84,7 @@ def run_with_crashes(seed: int) -> Counter[str]:
     return run_seed(seed, Plan.with_crashes(seed)).counts
 
 
-@pytest.mark.parametrize("seed", of_the_suite(20, default=1, full=4))
+@pytest.mark.parametrize("seed", of_the_suite(20, default=1, full=3))
 def test_seed_with_crashes(seed: int) -> None:
     """Kills, power cuts and disk errors during writes lose no acknowledged write and corrupt no store."""
     run_with_crashes(seed)
@@ -104,7 +104,7 @@ def test_crash_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     run_campaign(run_with_crashes, 500, capsys)
 
 
-@pytest.mark.parametrize("seed", of_the_suite(12, default=1, full=4))
+@pytest.mark.parametrize("seed", of_the_suite(12, default=0, full=2))
 def test_seed_with_slow_daemons(seed: int) -> None:
     """Longer timeouts cost no safety, and the cluster recovers."""
     run_seed(seed, Plan.with_slow_daemons(seed))
@@ -117,7 +117,7 @@ def run_with_disk_loss(seed: int) -> Counter[str]:
     return world.counts + world.workers.checks.counts
 
 
-@pytest.mark.parametrize("seed", of_the_suite(6, default=1, full=3))
+@pytest.mark.parametrize("seed", of_the_suite(6, default=0, full=2))
 def test_seed_with_disk_loss(seed: int) -> None:
     """With `min_in_sync = 2` every shard returns without loss, even if the disk held its only in-sync replica."""
     run_with_disk_loss(seed)

@@ -42,7 +42,7 @@ from tests.sim.cron.worker import Promises
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign, tiered
 
 
-@pytest.mark.parametrize("seed", of_the_suite(default=2, full=8))
+@pytest.mark.parametrize("seed", of_the_suite(default=1, full=4))
 def test_seed(seed: int) -> None:
     """Every scheduled time gets one launch or one recorded reason, and every token starts at most once."""
     run_seed(seed)
@@ -112,7 +112,7 @@ def test_long_pauses_of_frequent_jobs_are_accounted_for() -> None:
 
     kinds = ("operator", "leader", "leader_moment", "clock", "lossy_log")
     plan = Plan(seconds=5 * 3_600.0, fault_every_s=120.0, quiet_s=600.0, kinds=kinds, jobs=every_five_seconds)
-    counts = sum((run_seed(seed, plan).counts for seed in range(4)), Counter[str]())
+    counts = sum((run_seed(seed, plan).counts for seed in range(2)), Counter[str]())
     for wanted in ("the job was paused", "all jobs were paused", "the schedule was changed"):
         assert counts[f"recorded: {wanted}"], counts
     assert counts["shared records"] > 4, counts

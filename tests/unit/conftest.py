@@ -1,6 +1,7 @@
 """These tests start no process and no server."""
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
@@ -8,6 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from tests.support.isolation import no_processes_or_servers  # noqa: F401
+
+# NumPy's threads spin while they wait for each other. On busy cores, that takes five times the CPU time.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 
 @pytest.fixture

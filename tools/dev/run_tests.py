@@ -83,7 +83,7 @@ def main(arguments: list[str]) -> int:
         integration, *others = suite_steps(pytest, tier)
         failed = run_steps([*quick, integration], beside=slow + others)
         if options.all:
-            alone = [*pytest, "-m", f"{tier} and cpu_bound", "tests/integration"]
+            alone = [*pytest, "-m", f"{tier} and cpu_bound", *files_with_marker("cpu_bound")]
             failed += run_steps([Step("CPU-bound integration tests", alone)])
     heading(f"{'FAILED: ' + ', '.join(failed) if failed else 'passed'} ({time.monotonic() - started_s:.0f} s)")
     return 1 if failed else 0
@@ -97,6 +97,20 @@ def selection(markers: str, is_full: bool) -> str:
     if not is_full and not wanted:
         excluded.append("full")
     return " and ".join([*([f"({markers})"] if markers else []), *(f"not {name}" for name in excluded)])
+
+
+def excludes_file(markers: str, source: str) -> bool:
+    """Return whether a marker expression rules out all tests of a file, according to its `pytestmark` line."""
+    if re.search(r"\bor\b|not \(", markers) or not (line := re.search(r"^pytestmark = .*", source, re.MULTILINE)):
+        return False
+    return any(f"not {name}" in markers.split(" and ") for name in re.findall(r"pytest\.mark\.(\w+)", line[0]))
+
+
+def files_with_marker(name: str) -> list[str]:
+    """List the test files that use a marker."""
+    mark = f"pytest.mark.{name}".encode()
+    files = (path for path in sorted(ROOT.glob("tests/**/test_*.py")) if mark in path.read_bytes())
+    return [path.relative_to(ROOT).as_posix() for path in files]
 
 
 def suite_steps(pytest: Sequence[str], tier: str) -> list[Step]:
@@ -118,8 +132,7 @@ def windows_step(pytest: Sequence[str], arguments: Sequence[str]) -> Step:
     os.environ.setdefault("TEST_SLOWDOWN", "2")  # Starting a process takes seconds under Wine.
     python = [sys.executable] if os.name == "nt" else [sys.executable, "-m", "tools.dev.wine"]
     # Name the files, because many others cannot be imported on Windows.
-    files = [path for path in sorted(ROOT.glob("tests/**/test_*.py")) if b"pytest.mark.windows" in path.read_bytes()]
-    paths = " ".join(path.relative_to(ROOT).as_posix() for path in files)
+    paths = " ".join(files_with_marker("windows"))
     return Step("Windows tests", [*python, *pytest[1:], "-o", f"testpaths={paths}", *arguments])
 
 

@@ -65,12 +65,15 @@ class CronHarness:
         self.on_changes: Callable[[tuple[Change, ...]], None] = lambda changes: None
         self.report_gather_s = 0.0
         """Reports are not batched unless a test sets this."""
+        self._validates = False  # Validating after each new job would take quadratic time.
         self.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=1))
         for worker in workers:
             self.add_worker(worker)
         for spec in specs:
             self.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
             self.assign(spec.id, *workers)
+        validate(self.state)
+        self._validates = True
 
     # The log
 
@@ -82,8 +85,9 @@ class CronHarness:
     def apply(self, command: command_pb2.Command) -> command_pb2.CommandResult:
         """Append a command to the log and notify the leader's controller of the changes."""
         transition = apply(self.state, command, self.state.index + 1, self.clock.wall_ms())
-        validate(transition.state)
-        validate_step(self.state, transition.state)
+        if self._validates:
+            validate(transition.state)
+            validate_step(self.state, transition.state)
         self.state = transition.state
         self.on_changes(transition.changes)
         self.feed(Applied(transition.state, transition.changes))

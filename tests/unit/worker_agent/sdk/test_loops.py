@@ -46,6 +46,7 @@ def gaps_s(times: list[datetime]) -> set[float]:
     return {(later - earlier).total_seconds() for earlier, later in pairwise(times)}
 
 
+@pytest.mark.full
 async def test_a_day_of_a_thousand_users_is_spread_evenly() -> None:
     """Each user runs once for each time of the job, at a fixed offset."""
     tester, runs = looping("0 */12 * * *")

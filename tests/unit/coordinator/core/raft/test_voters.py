@@ -376,7 +376,7 @@ def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
         assert voters.disk_for("m2") == ""
 
 
-@pytest.mark.parametrize("seed", tiered(25, default=2, full=8))
+@pytest.mark.parametrize("seed", tiered(25))
 def test_random_disk_losses_preserve_safety(tmp_path: Path, seed: int) -> None:
     """Under random kills, partitions and disk losses, each term has one leader and no acknowledged command is lost.
 

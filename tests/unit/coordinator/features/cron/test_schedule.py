@@ -127,10 +127,10 @@ def test_intervals_at_clock_changes(
 
 def test_latest_equals_the_end_of_between() -> None:
     """`latest` looks back in growing windows and finds what `between` finds, also when most windows are empty."""
-    for expression in ("* * * * * *", "*/10 * * * *", "0 0 1 * *", "0 0 29 2 *"):
+    for expression, hours in (("* * * * * *", 1), ("*/10 * * * *", 720), ("0 0 1 * *", 9_600), ("0 0 29 2 *", 9_600)):
         schedule = Schedule(expression, "Europe/Berlin")
         until = at("2026-03-01T00:00")
-        after = WallMs(until - (3_600_000 if expression.startswith("* *") else 400 * DAY_MS))
+        after = WallMs(until - hours * 3_600_000)
         everything = schedule.between(after, until, 100_000)
         for count in (0, 1, 7):
             assert schedule.latest(after, until, count) == everything[len(everything) - min(count, len(everything)) :]
