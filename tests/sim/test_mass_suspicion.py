@@ -67,7 +67,7 @@ def test_the_cluster_recovers_when_pressure_ends(seed: int) -> None:
     assert all(node.is_serving for node in world.state.nodes.values())
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", tiered(3, default=1))
 def test_a_worker_that_keeps_pausing_fails_over_once(seed: int) -> None:
     """Its timeout stays longer for as long as the pauses recur. That of the others does not change."""
     world = start_cluster(seed)
