@@ -191,7 +191,12 @@ def counted_looks(monkeypatch: pytest.MonkeyPatch, rule: type[Every] | type[Cron
 
 
 @pytest.mark.parametrize(
-    ("catch_up", "jobs"), [(CatchUpPolicy.NONE, 20), (CatchUpPolicy.LATEST, 20), (CatchUpPolicy.ALL, 200)]
+    ("catch_up", "jobs"),
+    [
+        (CatchUpPolicy.NONE, 20),
+        (CatchUpPolicy.LATEST, 20),
+        pytest.param(CatchUpPolicy.ALL, 200, marks=pytest.mark.full),
+    ],
 )
 def test_catch_up_planning_is_spread_over_steps(
     catch_up: CatchUpPolicy, jobs: int, monkeypatch: pytest.MonkeyPatch
