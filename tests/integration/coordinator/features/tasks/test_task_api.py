@@ -84,7 +84,7 @@ def test_submit_many_reports_each_outcome(client: ClusterClient) -> None:
     assert isinstance(last, TaskHandle)
     assert last.result(WAIT_S) == "a c"
     with pytest.raises(errors.InvalidRequest, match="user must be a string, got int 42"):
-        client.tasks.submit("chat", {"message": "d"}, user=42)  # type: ignore[call-overload]
+        client.tasks.submit("chat", {"message": "d"}, user=42)  # type: ignore[arg-type]
 
 
 @pytest.mark.usefixtures("client")
