@@ -251,6 +251,21 @@ OnBusy: TypeAlias = Literal["", "queue", "interrupt"]
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TaskTraits(Record, proto="catalog.TaskTraits"):
+    """Exceptions to the usual rules, which the owner of a task applies. The tasks of channels declare them."""
+
+    has_own_line: bool = False
+    """If it is serial, it waits only for its user's tasks of the same name."""
+    outlasts_outages: bool = False
+    """If it has a deadline, it waits out an outage until then, and not just for an hour."""
+    is_refused_while_suspended: bool = False
+    """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
+    delivers_thread: str = ""
+    """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this
+    id also accepts this task, with the event's `position` and `event_id` as its arguments."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     """A task handler. Tasks and pipelines share one namespace."""
 
@@ -284,6 +299,8 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     """With `serial`: order its tasks within each thread. Those without a thread are not ordered."""
     resident_memory_mb: int = 0
     """Positive if the task runs a resident program, which needs this much memory. Only owners create such tasks."""
+    traits: TaskTraits = field(default_factory=TaskTraits._absent)
+    """Absent for an ordinary task."""
     app: str = ""
     """The application that registered it, as "module:attribute"."""
 

@@ -19,7 +19,7 @@ from worker_agent.channels.base import Channel
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
 from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox
 from worker_agent.channels.model import LINK_CODE, Incoming, Media, Outgoing
-from worker_agent.channels.tasks import POOL
+from worker_agent.channels.tasks import register_task
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.app import App
@@ -74,8 +74,7 @@ class Email(Channel):
         """See `Channel.install`."""
         super().install(app, task)
         for action, function in ("poll", self._poll), ("check", self._check):
-            name = channel_task(self.name, action)
-            app.task(function, name=name, pool=POOL, serial=True, cross_user=True, attempts_max=20)
+            register_task(app, function, channel=self.name, action=action)
 
     async def invite(self, code: str) -> str:
         """See `Channel.invite`."""

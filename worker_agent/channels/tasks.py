@@ -6,13 +6,13 @@ import hmac
 import json
 import re
 import secrets
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordinator.api.records import Attachment
-from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED, TaskTraits
 from coordinator.common.model.errors import (
     InvalidRequest,
     QueueFull,
@@ -74,6 +74,20 @@ async def linked_threads(ctx: Context) -> list[Thread]:
     return [ctx.threads.get(key.removeprefix(LINKS)) for key in await ctx.state.keys(LINKS)]
 
 
+def register_task(app: App, function: Callable[..., Any], *, channel: str, action: str) -> None:
+    """Register a function as the task `channels.CHANNEL.ACTION`, with the traits that README.md explains."""
+    name = channel_task(channel, action)
+    # With cross_user, a user's token reaches only those that it lists by name.
+    app.task(function, name=name, pool=POOL, serial=True, cross_user=True, attempts_max=20)
+    traits = TaskTraits(
+        has_own_line=True,
+        outlasts_outages=True,
+        is_refused_while_suspended=action == "receive",
+        delivers_thread=channel if action == "deliver" else "",
+    )
+    app.handlers[name].definition.traits.CopyFrom(traits)
+
+
 class ChannelTasks:
     """Registers its public methods as the tasks `channels.NAME.METHOD`."""
 
@@ -85,9 +99,7 @@ class ChannelTasks:
         self._link_key = LINKS + channel.name
         self._received_key, self._details_key = f"channels/received/{channel.name}", f"channels/details/{channel.name}"
         for action in ("link", "address", "unlink", "directory", "route", "receive", "deliver"):
-            # With cross_user, a user's token reaches only those that it lists by name.
-            name = channel_task(self._name, action)
-            app.task(getattr(self, action), name=name, pool=POOL, serial=True, cross_user=True, attempts_max=20)
+            register_task(app, getattr(self, action), channel=self._name, action=action)
 
     # Links
 

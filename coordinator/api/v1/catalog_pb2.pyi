@@ -90,6 +90,42 @@ ON_BUSY_INTERRUPT: OnBusy.ValueType  # 2
 Global___OnBusy: _TypeAlias = OnBusy  # noqa: Y015
 
 @_typing.final
+class TaskTraits(_message.Message):
+    """Exceptions to the usual rules, which the owner of a task applies. The tasks of channels declare them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HAS_OWN_LINE_FIELD_NUMBER: _builtins.int
+    OUTLASTS_OUTAGES_FIELD_NUMBER: _builtins.int
+    IS_REFUSED_WHILE_SUSPENDED_FIELD_NUMBER: _builtins.int
+    DELIVERS_THREAD_FIELD_NUMBER: _builtins.int
+    has_own_line: _builtins.bool
+    """If it is serial, it waits only for its user's tasks of the same name."""
+    outlasts_outages: _builtins.bool
+    """If it has a deadline, it waits out an outage until then, and not just for an hour."""
+    is_refused_while_suspended: _builtins.bool
+    """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
+    delivers_thread: _builtins.str
+    """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this id
+    also accepts this task, with the event's `position` and `event_id` as its arguments.
+    """
+    def __init__(
+        self,
+        *,
+        has_own_line: _builtins.bool = ...,
+        outlasts_outages: _builtins.bool = ...,
+        is_refused_while_suspended: _builtins.bool = ...,
+        delivers_thread: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskTraits: _TypeAlias = TaskTraits  # noqa: Y015
+
+@_typing.final
 class TaskDefinition(_message.Message):
     """A task handler. Tasks and pipelines share one namespace."""
 
@@ -110,6 +146,7 @@ class TaskDefinition(_message.Message):
     MCP_FIELD_NUMBER: _builtins.int
     IS_SERIAL_IN_THREAD_FIELD_NUMBER: _builtins.int
     RESIDENT_MEMORY_MB_FIELD_NUMBER: _builtins.int
+    TRAITS_FIELD_NUMBER: _builtins.int
     APP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
@@ -143,6 +180,10 @@ class TaskDefinition(_message.Message):
     """Positive if the task runs a resident program, which needs this much memory. Only owners create such tasks."""
     app: _builtins.str
     """The application that registered it, as "module:attribute"."""
+    @_builtins.property
+    def traits(self) -> Global___TaskTraits:
+        """Absent for an ordinary task."""
+
     def __init__(
         self,
         *,
@@ -161,11 +202,12 @@ class TaskDefinition(_message.Message):
         mcp: _builtins.str = ...,
         is_serial_in_thread: _builtins.bool = ...,
         resident_memory_mb: _builtins.int = ...,
+        traits: Global___TaskTraits | None = ...,
         app: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["traits", b"traits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "mcp", b"mcp", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "mcp", b"mcp", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s", "traits", b"traits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

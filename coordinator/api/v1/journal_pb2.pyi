@@ -4,6 +4,7 @@ isort:skip_file
 The stored form of tasks. worker_agent/tasks/owner/rows.py lists the rows."""
 
 from collections import abc as _abc
+from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import task_pb2 as _task_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -47,6 +48,7 @@ class TaskRow(_message.Message):
     ITEM_ID_FIELD_NUMBER: _builtins.int
     TOLD_UNTIL_FIELD_NUMBER: _builtins.int
     CANCELS_CHILDREN_FIELD_NUMBER: _builtins.int
+    TRAITS_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -99,6 +101,10 @@ class TaskRow(_message.Message):
     def watchers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tasks to wake when it ends."""
 
+    @_builtins.property
+    def traits(self) -> _catalog_pb2.TaskTraits:
+        """Those of its definition, when it was accepted."""
+
     def __init__(
         self,
         *,
@@ -124,10 +130,11 @@ class TaskRow(_message.Message):
         item_id: _builtins.str = ...,
         told_until: _builtins.str | None = ...,
         cancels_children: _builtins.bool = ...,
+        traits: _catalog_pb2.TaskTraits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "interruption", b"interruption", "task", b"task", "told_until", b"told_until"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015

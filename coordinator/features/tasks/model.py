@@ -43,8 +43,6 @@ INTERRUPTIONS_MAX = 5
 """After this many interruptions, a task runs to its end and newer messages wait."""
 WEBHOOK_KEY_PREFIX = f"{SYSTEM_PREFIX}webhook/"
 """Starts the idempotency key of a webhook's event. No other caller may use it."""
-CHANNEL_PREFIX = "channels."
-"""Starts the names of a channel's tasks, which have rules of their own. See worker_agent/channels/README.md."""
 ON_BUSY = {"queue": catalog_pb2.ON_BUSY_QUEUE, "interrupt": catalog_pb2.ON_BUSY_INTERRUPT}
 
 FINAL_STATES = frozenset(

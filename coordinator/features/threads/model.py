@@ -15,7 +15,7 @@ from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
-from coordinator.features.tasks.model import CHANNEL_PREFIX, find_definition
+from coordinator.features.tasks.model import find_definition
 from coordinator.features.tasks.payloads import to_json
 
 MESSAGE_BYTES_MAX = 1 << 20
@@ -56,7 +56,7 @@ def attachment_key(thread: str, reference: Reference) -> str:
 
 def channel_task(channel: str, action: str) -> str:
     """Return the name of one of a channel's tasks. The channel's name is also the id of its threads."""
-    return f"{CHANNEL_PREFIX}{channel}.{action}"
+    return f"channels.{channel}.{action}"
 
 
 def event_key(thread: str, position: int) -> str:

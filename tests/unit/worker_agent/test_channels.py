@@ -43,6 +43,7 @@ class Pigeon(Channel):
             return json.dumps([each["content"] for each in messages[-3:]]) if text == "history" else str(text)
 
         app.channel(self, task=chat)
+        self.app = app
         self.tester = AppTester(app)
 
     async def send(self, message: Outgoing) -> None:
@@ -96,12 +97,15 @@ async def test_an_answer_needs_the_channels_code(pigeon: Pigeon) -> None:
     assert await pigeon.say(f"yes {code}") == ["No open question has that code."]
 
 
-@pytest.mark.parametrize(("name", "state"), [("channels.sms.deliver", lifecycle.WAITING), ("chat", lifecycle.FAILED)])
+@pytest.mark.parametrize(
+    ("name", "state"), [("channels.pigeon.deliver", lifecycle.WAITING), ("chat", lifecycle.FAILED)]
+)
 def test_a_delivery_outlasts_an_outage_of_days(name: str, state: int) -> None:
     """Other tasks give up after an hour."""
     task = Task(name=name, state=lifecycle.RUNNING, attempts=[TaskAttempt()], attempts_max=1, outage_unix_ms=1)
     task.has_deadline, task.expires_unix_ms = True, 7 * DAY_MS
-    row, result = TaskRow(task=task), AttemptResult(outcome=ATTEMPT_OUTCOME_OUTAGE)
+    row = TaskRow(task=task, traits=Pigeon().app.handlers[name].definition.traits)
+    result = AttemptResult(outcome=ATTEMPT_OUTCOME_OUTAGE)
     lifecycle.end_attempt(row, result, 2 * DAY_MS, TaskSettings(), Random(), backs_off=True, was_idle=False)
     assert row.task.state == state
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from copy import copy
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
 from coordinator.common.model.keys import SYSTEM_PREFIX
@@ -27,8 +28,8 @@ def admit(
     catalog: catalog_pb2.Catalog,
     settings: TaskSettings,
     now_ms: int,
-) -> task_pb2.Task:
-    """Return the waiting task for a submission. Raises InvalidRequest or one of its subclasses."""
+) -> TaskRow:
+    """Return the row of the waiting task for a submission. Raises InvalidRequest or one of its subclasses."""
     definition = submitted_definition(submission, catalog)
     _check_options(submission, definition)
     if definition.resident_memory_mb:
@@ -47,7 +48,7 @@ def admit(
     if priority not in model.CLASSES:
         raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
     lifetime_s = submission.deadline_s or submission.delay_s + model.CLASSES[priority].ttl_s
-    return task_pb2.Task(
+    task = task_pb2.Task(
         id=submission.id,
         name=definition.name,
         user=submission.user,
@@ -72,6 +73,7 @@ def admit(
         pipeline=position,
         schedule=submission.schedule,
     )
+    return TaskRow(task=task, traits=definition.traits if definition.HasField("traits") else None)
 
 
 def submitted_definition(

@@ -17,7 +17,6 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks.model import (
-    CHANNEL_PREFIX,
     CLASSES,
     ERROR_CHARS_MAX,
     NEVER_MS,
@@ -178,7 +177,7 @@ def _wait_out_outage(row: TaskRow, asked_s: float, now_ms: int, settings: TaskSe
     The delay grows with the length of the outage so far. It is at least `asked_s`, the provider's requested delay.
     """
     task, lasted_s = row.task, (now_ms - row.task.outage_unix_ms) / 1000
-    if lasted_s + asked_s > OUTAGE_S_MAX and not (task.has_deadline and task.name.startswith(CHANNEL_PREFIX)):
+    if lasted_s + asked_s > OUTAGE_S_MAX and not (task.has_deadline and row.traits.outlasts_outages):
         asked = f", and was asked to wait {asked_s:.0f} s more" if asked_s else ""
         finish(row, FAILED, now_ms, f"it gave up after an outage of {lasted_s:.0f} s{asked}: {task.attempts[-1].error}")
         return

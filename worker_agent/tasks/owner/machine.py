@@ -102,6 +102,8 @@ class OwnerContext:
     """The pending writes to users' state, including those of the State API."""
     refusals: Refusals = field(default_factory=Refusals)
     catalog: Catalog = field(default_factory=Catalog)
+    delivery_tasks: dict[str, str] = field(default_factory=dict)
+    """By thread id, the name of the task in the catalog that delivers its events."""
     jobs: list[Job] = field(default_factory=list)
     """Work that needs I/O."""
     has_state_writes: bool = False
@@ -344,11 +346,12 @@ class Owner:
             raise UserErased.of(home.user)
         if home.generation.is_erasing:
             raise being_erased(home.user)
-        row = TaskRow(task=admission.admit(submission, catalog, self.settings, now_ms), index=_NEW)
+        row = admission.admit(submission, catalog, self.settings, now_ms)
+        row.index = _NEW
         if submission.is_check or self.row(home, submission.id):
             return submission.is_check
         task, interrupts = row.task, admission.interrupts(submission, catalog)
-        if home.is_suspended and task.name.startswith(model.CHANNEL_PREFIX) and task.name.endswith(".receive"):
+        if home.is_suspended and row.traits.is_refused_while_suspended:
             raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
         entry = LiveTask(task, home)
         if task.has_deadline and (parent := self.entries.get(task.caller_id)) and parent.attempt:
@@ -357,7 +360,7 @@ class Owner:
             self.check_bytes(home, admission.CHILD_SHARES if task.caller_id else 1)
             buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER if entry.stage else 0
             is_predicted = task.has_deadline and not interrupts and not submission.delay_s
-            line_wait_s = self._line_wait_s(entry, task) if is_predicted else None
+            line_wait_s = self._line_wait_s(entry, row) if is_predicted else None
             self.dispatcher.pool(task.pool).admit(entry, 0 if submission.delay_s else buffer, line_wait_s)
         if not is_in_order:
             raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
@@ -405,8 +408,8 @@ class Owner:
                 is_user_limit=True,
             )
 
-    def _line_wait_s(self, entry: LiveTask, task: Task) -> float:
-        line = entry.home.lines.get(serial.line_name(entry, task)) if task.serial else None
+    def _line_wait_s(self, entry: LiveTask, row: TaskRow) -> float:
+        line = entry.home.lines.get(serial.line_name(entry, row)) if row.task.serial else None
         ahead = (
             itertools.islice(line.tasks, 1, deadlines.LINE_COUNTED_MAX) if line else ()
         )  # The head may be about to end.
@@ -452,7 +455,7 @@ class Owner:
         elif not row.place or (task.serial and not entry.line):
             row.place = self.next_sequence()
             if task.serial:
-                row.line = serial.line_name(entry, task)
+                row.line = serial.line_name(entry, row)
                 serial.join(entry, row.line)
         self._set_timer(home, row, recheck_ms)
         self.store(home, row)
@@ -777,7 +780,8 @@ class Owner:
         task, catalog, now_ms = row.task, self.context.catalog, self.clock.wall_ms()
         submission = lifecycle.next_stage(task, now_ms)
         task.next_task_id = submission.id = model.new_task_id(submission, self.context.grants.keys().task_id_key)
-        later = TaskRow(task=admission.admit(submission, catalog, self.settings, now_ms), index=_NEW)
+        later = admission.admit(submission, catalog, self.settings, now_ms)
+        later.index = _NEW
         later.item_id = row.item_id or task.id
         later.task.signals.extend(task.signals)
         later.signal_ids.extend(row.signal_ids)

@@ -73,6 +73,9 @@ class TaskNode:
     def set_catalog(self, catalog: Catalog) -> None:
         """Switch to a new catalog, and move the queued tasks whose pools have changed."""
         old, self.context.catalog = self.context.catalog.tasks, catalog
+        self.context.delivery_tasks = {
+            each.traits.delivers_thread: name for name, each in catalog.tasks.items() if each.traits.delivers_thread
+        }
         for name in catalog.pools:
             self.dispatcher.pool(name)
         needs = attrgetter("pool", "resident_memory_mb")

@@ -20,7 +20,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TakeRequest
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.model import CHANNEL_PREFIX, CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX
+from coordinator.features.tasks.model import CLASSES, INTERRUPTIONS_MAX, TAKEN_MAX
 from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.drafts import Draft
@@ -76,16 +76,17 @@ class Line:
         return next(iter(self.tasks))
 
 
-def line_name(entry: LiveTask, task: Task) -> str:
+def line_name(entry: LiveTask, row: TaskRow) -> str:
     """Return the name of the line that a serial task should join.
 
     Each pool has its own line, and so does each pipeline stage, or back pressure could deadlock. If a deployment has
     moved a task name to another pool, new tasks join the line that still holds earlier ones. A thread has one line for
     all pools.
     """
+    task = row.task
     if task.is_serial_in_thread and task.thread:
         return f"/{task.thread}"
-    if task.name.startswith(CHANNEL_PREFIX):  # One provider's outage must not hold up anything else.
+    if row.traits.has_own_line:
         return f"//{task.name}"
     name = entry.stage or entry.pool
     for line in entry.home.lines.values() if not entry.stage else ():

@@ -102,7 +102,7 @@ class _ThreadEdit:
         self.home.put(key := model.event_key(thread.id, event.position), value := event.SerializeToString())
         self._totals.rows += 1
         self._totals.bytes += model.row_bytes(key, value)
-        if (name := model.channel_task(thread.id, "deliver")) in self.home.owner.context.catalog.tasks:
+        if name := self.home.owner.context.delivery_tasks.get(thread.id):
             self._deliver(name, event)
         return event.position
 
