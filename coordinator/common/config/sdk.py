@@ -131,6 +131,10 @@ class PriceSettings:
     """For the reply, including reasoning."""
     cached_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
     """For the part of the prompt that the provider had cached; -1 for the same as other input."""
+    cache_write_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
+    """For the part of the prompt that the provider wrote to its cache; -1 for the same as other input."""
+    cache_write_1h_usd_per_million: Annotated[float, Range(-1, 1_000_000)] = -1.0
+    """For what Anthropic caches for an hour; -1 for the same as other writes."""
 
 
 @dataclass(frozen=True, slots=True)

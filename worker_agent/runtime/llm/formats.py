@@ -7,6 +7,7 @@ from typing import Any
 
 from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, estimate_tokens
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
+from worker_agent.runtime.metering.counts import COUNT_MAX
 
 OPERATIONS = {
     "chat/completions": "chat",
@@ -24,10 +25,13 @@ OPERATIONS = {
 }
 """By the end of the path. The first match counts."""
 LIMIT_NAMES = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-COUNT_MAX = 1_000_000_000
+RESERVED_REPLY_TOKENS = 4_096
+"""Few replies are longer. Limits are often 32,768 or more, and holding that much would block a user's other calls."""
+
 _COUNTS = (*LIMIT_NAMES, "n", "best_of")
 _CONTENT = ("system", "instructions", "messages", "input", "prompt")
 _DEFINITIONS = ("tools", "functions", "response_format", "text", "output_config", "prediction", "suffix")
+_GEMINI_MEDIA = frozenset({"inlineData", "inline_data", "fileData", "file_data"})
 
 # For media whose tokens the provider does not count.
 IMAGE_TOKENS = 4_160
@@ -38,39 +42,57 @@ TRANSCRIPT_TOKENS_PER_S = 4
 
 
 def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upload_bytes: int = 0) -> ModelRequest:
-    """Describe a request to one of the OPERATIONS. `reply_tokens` is reserved if it sets no limit.
+    """Describe a request to one of the OPERATIONS.
+
+    Args:
+        api: A key of OPERATIONS.
+        url: Where the request goes.
+        body: Its fields.
+        reply_tokens: The limit to assume if it sets none.
+        upload_bytes: The size of its audio.
 
     Raises:
         CallRefused: A limit or a number of replies is not a positive integer. Servers read those in different ways.
     """
-    operation, messages = OPERATIONS[api], _messages(body)
+    operation = OPERATIONS[api]
     prompt = [body.get(name) for name in (*_CONTENT, *_DEFINITIONS)]
-    input_tokens, input_tokens_max = estimate_tokens(prompt, TOKEN_BYTES_TYPICAL), estimate_tokens(prompt)
-    output_tokens = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
+    input_tokens = estimate_tokens(prompt, TOKEN_BYTES_TYPICAL)
+    input_tokens_max = estimate_tokens(prompt)
+    limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
+    replies = max(1, _count(body, "n"), _count(body, "best_of"))
     units: dict[str, float] = {}
+
     match operation:
-        case "text_completion" if isinstance(prompts := body.get("prompt"), list):
-            output_tokens *= max(1, sum(not isinstance(each, int) for each in prompts))
+        case "text_completion":
+            replies *= _prompt_count(body.get("prompt"))
         case "embeddings":
-            output_tokens = 0
+            limit = 0
         case "image":
-            output_tokens = IMAGE_TOKENS
+            limit = IMAGE_TOKENS
         case "speech":
-            output_tokens = units["input_characters"] = len(str(body.get("input", "")))
+            limit = len(str(body.get("input", "")))
+            units["input_characters"] = limit
         case "transcription":
-            seconds = units["audio_seconds"] = 1 + upload_bytes // AUDIO_BYTES_PER_S
-            input_tokens = input_tokens_max = input_tokens + seconds * AUDIO_TOKENS_PER_S
-            output_tokens = seconds * TRANSCRIPT_TOKENS_PER_S
+            seconds = 1 + upload_bytes // AUDIO_BYTES_PER_S
+            units["audio_seconds"] = seconds
+            input_tokens += seconds * AUDIO_TOKENS_PER_S
+            input_tokens_max = input_tokens
+            limit = seconds * TRANSCRIPT_TOKENS_PER_S
+
+    # For media, `limit` is the expected size.
+    is_text = operation in ("chat", "text_completion")
+    reserved = min(limit, RESERVED_REPLY_TOKENS) if is_text else limit
     return ModelRequest(
-        operation,
-        url,
-        body.get("model", ""),
-        messages,
-        {name: value for name, value in body.items() if name not in ("model", *_CONTENT)},
-        max(1, input_tokens),
-        max(1, input_tokens_max),
-        output_tokens * max(1, _count(body, "n"), _count(body, "best_of")),
-        units,
+        operation=operation,
+        url=url,
+        model=body.get("model", ""),
+        messages=_messages(body),
+        parameters={name: value for name, value in body.items() if name not in ("model", *_CONTENT)},
+        input_tokens=max(1, input_tokens),
+        input_tokens_max=max(1, input_tokens_max),
+        output_tokens_max=replies * limit,
+        output_tokens_reserved=replies * reserved,
+        units=units,
     )
 
 
@@ -81,29 +103,38 @@ def without_invalid_counts(body: Mapping[str, Any]) -> dict[str, Any]:
 
 def gemini_as_chat(body: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a generateContent request under the names that `describe` reads."""
-
-    def parts(content: Any) -> list[Any]:
-        return [
-            {"type": "file"} if each.keys() & {"inlineData", "inline_data", "fileData", "file_data"} else each
-            for each in _as_list(content.get("parts"))
-        ]
-
     config = body.get("generationConfig") or {}
+    turns = _as_list(body["contents"])
     return {
-        "system": parts(body.get("systemInstruction") or {}),
-        "messages": [{"role": each.get("role", "user"), "content": parts(each)} for each in _as_list(body["contents"])],
+        "system": _gemini_parts(body.get("systemInstruction") or {}),
+        "messages": [{"role": turn.get("role", "user"), "content": _gemini_parts(turn)} for turn in turns],
         "tools": body.get("tools"),
         "max_tokens": config.get("maxOutputTokens"),
         "n": config.get("candidateCount"),
     }
 
 
+def _gemini_parts(content: Any) -> list[Any]:
+    """Return the parts of a turn, with a placeholder for each file so that its encoding is not counted as text."""
+    return [{"type": "file"} if part.keys() & _GEMINI_MEDIA else part for part in _as_list(content.get("parts"))]
+
+
 def _as_list(value: object) -> list[Any]:
-    return value if isinstance(value, list) else [value] if value else []
+    if isinstance(value, list):
+        return value
+    return [value] if value else []
+
+
+def _prompt_count(prompt: object) -> int:
+    """Return how many prompts a Completions request has. A list of numbers is the tokens of a single one."""
+    if not isinstance(prompt, list):
+        return 1
+    return max(1, sum(not isinstance(each, int) for each in prompt))
 
 
 def _count(body: Mapping[str, Any], name: str) -> int:
-    if (value := body.get(name)) is None:
+    value = body.get(name)
+    if value is None:
         return 0
     if not _is_count(value):
         raise CallRefused(f"{name} must be an integer from 1 to {COUNT_MAX:,}, got {value!r:.60}")
@@ -115,14 +146,17 @@ def _is_count(value: object) -> bool:
 
 
 def _messages(body: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the prompt of any API as messages with a role."""
     messages: list[Mapping[str, Any]] = []
     for name in _CONTENT:
-        if not (value := body.get(name)):
+        value = body.get(name)
+        if not value:
             continue
         if name in ("system", "instructions"):
             messages.append({"role": "system", "content": value})
-        elif isinstance(value, list) and all(isinstance(each, Mapping) for each in value):
-            messages += (each if "role" in each else {"role": each.get("type"), "content": each} for each in value)
+        elif isinstance(value, list) and all(isinstance(item, Mapping) for item in value):
+            # In the Responses API, tool calls and their results are items without a role.
+            messages += [item if "role" in item else {"role": item.get("type"), "content": item} for item in value]
         else:
             messages.append({"role": "user", "content": value})
     return messages

@@ -212,6 +212,7 @@ class Proxy:
             limit = reply_tokens(endpoint.settings, asked)
             body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, limit)
             described = replace(describe(api, endpoint.url, body, limit), quota_wait_s=self.quota_wait_s)
+            described = replace(described, output_tokens_reserved=described.output_tokens_max)
             content = json.dumps(body, allow_nan=False).encode()
         except OverBudget:
             return self._refuse(413, f"the request has more than {REQUEST_ITEMS_MAX} JSON values")

@@ -12,9 +12,9 @@ from typing import Any
 
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import NAME_CHARS_MAX
-from worker_agent.runtime.llm.formats import COUNT_MAX
 from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
+from worker_agent.runtime.metering.counts import ProviderCounts
 
 MALFORMED = (LookupError, TypeError, AttributeError, ValueError)
 """What reading JSON of an unexpected shape raises."""
@@ -31,8 +31,7 @@ class PartialReply:
         self.is_billable = False
         """Whether the provider may have worked on the request."""
         self.charges_most = False
-        """Whether to charge the maximum output tokens, because the provider may have done work that it never
-        reports."""
+        """Whether to charge all the reserved output, because the provider may have done work that it never reports."""
         self.answered_at_s: float | None = None
         """The `perf_counter` time at which a streamed answer began."""
         self.pieces = 0
@@ -44,7 +43,7 @@ class PartialReply:
         self._is_stream = False
         self._other_bytes = 0
         """Output that `reply` does not hold, such as further choices."""
-        self._counts: dict[str, Any] = {}
+        self._counts = ProviderCounts(has_output=request.operation != "embeddings")
         self._labels: dict[str, str] = {}
 
     @property
@@ -54,19 +53,15 @@ class PartialReply:
 
     def response(self) -> ModelResponse:
         """Describe what has arrived for the meter."""
-        reply, counts = self.reply, self._counts
-        units = {
-            "cache_write_tokens": _count(counts, "cache_creation_input_tokens"),
-            "cache_write_1h_tokens": _count(counts, "cache_creation", "ephemeral_1h_input_tokens"),
-            "web_searches": _count(counts, "server_tool_use", "web_search_requests"),
-            "input_image_tokens": _count(counts, "input_tokens_details", "image_tokens"),
-            "input_audio_tokens": _count(counts, "prompt_tokens_details", "audio_tokens")
-            or _count(counts, "input_token_details", "audio_tokens"),
-            "output_audio_tokens": _count(counts, "completion_tokens_details", "audio_tokens"),
-            "audio_seconds": _count(counts, "seconds"),
-        }
-        used = {name: count for name, count in units.items() if count}
-        return ModelResponse(self.usage(), reply.message, str(reply.finish_reason), units=used, **self._labels)
+        return ModelResponse(
+            usage=self.usage(),
+            message=self.reply.message,
+            finish_reason=str(self.reply.finish_reason),
+            units=self._counts.units,
+            price_context=self._counts.price_context,
+            billed_usd=self._counts.billed_usd,
+            **self._labels,
+        )
 
     def usage(self) -> Usage:
         """Return the tokens used so far. What the provider has not counted is estimated."""
@@ -78,7 +73,7 @@ class PartialReply:
         output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls], TOKEN_BYTES_TYPICAL)
         output = max(output + self._other_bytes // TOKEN_BYTES_TYPICAL, self.pieces)
         if self.charges_most:
-            output = max(output, self.request.output_tokens_max)
+            output = max(output, self.request.output_tokens_reserved)
         return replace(counted, output_tokens=max(output, counted.output_tokens), is_estimate=True)
 
     def read(self, response: Any) -> None:
@@ -223,48 +218,14 @@ class PartialReply:
                 reply.finish_reason = "tool_calls" if reply.tool_calls else "stop"
 
     def _read_usage(self, response: dict[str, Any]) -> None:
-        for name in ("id", "model", "service_tier"):
+        for name in ("id", "model"):
             if isinstance(value := response.get(name), str) and value:
                 self._labels[name] = value[:NAME_CHARS_MAX]
         self.reply.id = self._labels.get("id", "")
         if isinstance(sources := response.get("citations"), list):  # Every event repeats them.
             self.reply.citations = [{"url": each} if isinstance(each, str) else each for each in sources]
-        usage = response.get("usage")
-        if gemini := response.get("usageMetadata"):
-            usage = {
-                "prompt_tokens": _count(gemini, "promptTokenCount") + _count(gemini, "toolUsePromptTokenCount"),
-                "prompt_cache_hit_tokens": _count(gemini, "cachedContentTokenCount"),
-                "completion_tokens": _count(gemini, "candidatesTokenCount") + _count(gemini, "thoughtsTokenCount"),
-            }
-        if not isinstance(usage, dict):
-            return
-        # Anthropic's later events give only the counts that have changed.
-        counts = self._counts = self._counts | {name: each for name, each in usage.items() if each is not None}
-        cached = _count(counts, "cache_read_input_tokens")
-        prompt = _count(counts, "prompt_tokens") or (
-            _count(counts, "input_tokens") + cached + _count(counts, "cache_creation_input_tokens")
-        )
-        output = counts.get("completion_tokens", counts.get("output_tokens", 0 if self._has_no_output else None))
-        if prompt and type(output) is int and 0 <= output < COUNT_MAX:
-            cached = (
-                cached
-                or _count(counts, "prompt_tokens_details", "cached_tokens")
-                or _count(counts, "input_tokens_details", "cached_tokens")
-                or _count(counts, "prompt_cache_hit_tokens")
-            )
-            # Some providers count hidden reasoning only in the total.
-            self.counted = Usage(prompt, min(prompt, cached), max(output, _count(counts, "total_tokens") - prompt))
-
-    @property
-    def _has_no_output(self) -> bool:
-        return self.request.operation == "embeddings"
-
-
-def _count(value: object, *path: str) -> float:
-    """Return the number at a path, or 0 if it is missing or impossible."""
-    for name in path:
-        value = value.get(name) if isinstance(value, dict) else None
-    return value if isinstance(value, int | float) and 0 < value < COUNT_MAX else 0
+        self._counts.read(response)
+        self.counted = self._counts.usage
 
 
 def _tool_call(call_id: object, name: object, arguments: object) -> dict[str, Any]:

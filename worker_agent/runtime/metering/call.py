@@ -29,6 +29,8 @@ class ModelRequest:
     """The best estimate, which is charged if nothing more becomes known."""
     input_tokens_max: int
     output_tokens_max: int
+    output_tokens_reserved: int
+    """What the quota holds for the reply while the call runs. A longer reply is charged afterwards."""
     units: Mapping[str, float] = field(default_factory=dict)
     """Estimates of other priced amounts, by their names in genai-prices, such as "audio_seconds"."""
     quota_wait_s: float = 0
@@ -45,6 +47,9 @@ class ModelResponse:
     finish_reason: str = ""
     id: str = ""
     model: str = ""
-    service_tier: str = ""
     units: Mapping[str, float] = field(default_factory=dict)
     """Other priced amounts that the provider has counted."""
+    price_context: Mapping[str, str] = field(default_factory=dict)
+    """The `service_tier` and `speed` that the provider has used."""
+    billed_usd: float | None = None
+    """What the response says that the call has cost."""

@@ -124,7 +124,8 @@ class Meter:
         if not is_sent:
             self.check(request)
         await self._prices.load()
-        most = self._prices.price(request, ModelResponse(Usage(request.input_tokens_max, 0, request.output_tokens_max)))
+        reserved = Usage(request.input_tokens_max, output_tokens=request.output_tokens_reserved)
+        most = self._prices.price(request, ModelResponse(reserved))
         least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
         record, prefixes = self._prompts.describe(request)
         reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)

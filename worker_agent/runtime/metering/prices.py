@@ -1,15 +1,20 @@
-"""Price model calls from `[[llm.prices]]`, or else from the table in genai-prices. Nothing is downloaded."""
+"""Price model calls. Nothing is downloaded.
+
+The first of these that knows a call decides: `[[llm.prices]]`, OpenRouter's own bill, the table in genai-prices.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from itertools import product
 from typing import TYPE_CHECKING
 
+from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.usage import Usage
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
@@ -17,6 +22,17 @@ from worker_agent.runtime.resources import SdkSettings
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
+
+_SEARCH_UNITS = ("web_searches", "storage_searches")
+_CORE_UNITS = (
+    "input_tokens",
+    "output_tokens",
+    "cache_read_tokens",
+    "cache_write_tokens",
+    "cache_write_1h_tokens",
+    *_SEARCH_UNITS,
+)
+"""The units that never contradict each other."""
 
 
 @cache
@@ -50,37 +66,104 @@ class Prices:
 
     def price(self, request: ModelRequest, response: ModelResponse) -> Usage:
         """Return a response's usage with its cost. The name in the response counts if the requested one is unknown."""
-        usage = response.usage
-        return replace(usage, cost_usd=self._cost_usd(request, response)) if usage.tokens else usage
+        if not response.usage.tokens:
+            return response.usage
+        return replace(response.usage, cost_usd=self._cost_usd(request, response))
 
     def _cost_usd(self, request: ModelRequest, response: ModelResponse) -> float | None:
+        amounts = _amounts(request, response)
+        override = self._overrides.get(request.model) or self._overrides.get(response.model)
+        if override:
+            # An override has only the prices of tokens.
+            searches = _only(amounts, _SEARCH_UNITS)
+            searches_usd = self._listed_cost_usd(request, response, searches) if searches else None
+            return _overridden_cost_usd(override, amounts) + (searches_usd or 0)
+
+        # Its price depends on the host that it chose. Another server's `cost` could be in any currency.
+        if response.billed_usd is not None and self.provider(request.url) == "openrouter":
+            return response.billed_usd
+
+        cost_usd = self._listed_cost_usd(request, response, amounts)
+        if cost_usd is None:
+            # The table rejects details that contradict each other, such as more audio than input.
+            cost_usd = self._listed_cost_usd(request, response, _only(amounts, _CORE_UNITS))
+        return cost_usd
+
+    def _listed_cost_usd(
+        self, request: ModelRequest, response: ModelResponse, amounts: Mapping[str, int]
+    ) -> float | None:
+        """Return the table's price, or None if it does not know the model or rejects the amounts."""
         import genai_prices
 
-        usage, models = response.usage, [name for name in (request.model, response.model) if name]
-        for price in filter(None, map(self._overrides.get, models)):
-            cached = price.input_usd_per_million if price.cached_usd_per_million < 0 else price.cached_usd_per_million
-            return (
-                (usage.input_tokens - usage.cached_tokens) * price.input_usd_per_million
-                + usage.cached_tokens * cached
-                + usage.output_tokens * price.output_usd_per_million
-            ) / 1e6
-        tokens = {
-            "input_tokens": usage.input_tokens,
-            "cache_read_tokens": usage.cached_tokens,
-            "output_tokens": usage.output_tokens,
-        }
-        units = {**request.units, **response.units}
-        if request.operation == "image":
-            units["output_image_tokens"] = usage.output_tokens
-        if "audio_seconds" in units:
-            units["input_audio_seconds"] = units["audio_seconds"]
-        tier = response.service_tier or request.parameters.get("service_tier")
-        context = {"service_tier": tier} if isinstance(tier, str) else None
+        models = [name for name in (request.model, response.model) if name]
+        provider = self.provider(request.url)
         # Without a provider, as behind a proxy, the table takes the model's maker. It knows none for embeddings.
-        providers = [known] if (known := self.provider(request.url)) else [None, "openai"]
-        # The table rejects details that contradict the totals.
-        for model, provider, amounts in product(models, providers, [tokens | units, tokens] if units else [tokens]):
+        providers = [provider] if provider else [None, "openai"]
+        context = _price_context(request, response)
+        for model, provider_id in product(models, providers):
             with suppress(LookupError, ValueError):
-                used = genai_prices.Usage(**{name: math.ceil(each) for name, each in amounts.items()})
-                return float(_table().calc(used, model, provider, None, None, context).total_price)
+                calculation = _table().calc(
+                    genai_prices.Usage(**amounts),
+                    model_ref=model,
+                    provider_id=provider_id,
+                    provider_api_url=None,
+                    genai_request_timestamp=None,
+                    price_context=context,
+                )
+                return float(calculation.total_price)
         return None
+
+
+def _amounts(request: ModelRequest, response: ModelResponse) -> dict[str, int]:
+    """Return all that a call has used, by unit. The provider's counts replace the request's estimates."""
+    usage = response.usage
+    amounts = {
+        "input_tokens": usage.input_tokens,
+        "cache_read_tokens": usage.cached_tokens,
+        "output_tokens": usage.output_tokens,
+        **request.units,
+        **response.units,
+    }
+    # The table needs to know how much of each medium was cached. If the provider does not say, text is cached first.
+    uncached_tokens = usage.input_tokens - usage.cached_tokens
+    for medium in ("audio", "image", "video"):
+        medium_tokens = amounts.get(f"input_{medium}_tokens")
+        if medium_tokens:
+            amounts.setdefault(f"cache_{medium}_read_tokens", max(0, medium_tokens - uncached_tokens))
+    if request.operation == "image":
+        amounts.setdefault("output_image_tokens", usage.output_tokens)
+    if "audio_seconds" in amounts:
+        amounts["input_audio_seconds"] = amounts["audio_seconds"]
+    return {unit: math.ceil(amount) for unit, amount in amounts.items()}
+
+
+def _only(amounts: Mapping[str, int], units: tuple[str, ...]) -> dict[str, int]:
+    return {unit: amount for unit, amount in amounts.items() if unit in units}
+
+
+def _price_context(request: ModelRequest, response: ModelResponse) -> dict[str, str]:
+    """Return the tier and speed that the provider has used, or else those that were asked for."""
+    asked = {name: request.parameters.get(name) for name in ("service_tier", "speed")}
+    return {name: value for name, value in asked.items() if isinstance(value, str)} | dict(response.price_context)
+
+
+def _overridden_cost_usd(price: PriceSettings, amounts: Mapping[str, int]) -> float:
+    read_price = _or_else(price.cached_usd_per_million, price.input_usd_per_million)
+    write_price = _or_else(price.cache_write_usd_per_million, price.input_usd_per_million)
+    long_write_price = _or_else(price.cache_write_1h_usd_per_million, write_price)
+
+    read_tokens = amounts["cache_read_tokens"]
+    written_tokens = amounts.get("cache_write_tokens", 0)
+    long_written_tokens = amounts.get("cache_write_1h_tokens", 0)
+    return (
+        (amounts["input_tokens"] - read_tokens - written_tokens) * price.input_usd_per_million
+        + read_tokens * read_price
+        + (written_tokens - long_written_tokens) * write_price
+        + long_written_tokens * long_write_price
+        + amounts["output_tokens"] * price.output_usd_per_million
+    ) / 1e6
+
+
+def _or_else(price: float, default: float) -> float:
+    """Return a price, or `default` if the settings leave it at -1."""
+    return default if price < 0 else price

@@ -19,7 +19,7 @@ OPENAI, PROXY = "https://api.openai.com/v1", "http://proxy/v1"
 
 
 def request(*texts: str, model: str = "m", url: str = PROXY) -> ModelRequest:
-    return ModelRequest("chat", url, model, [{"role": "user", "content": text} for text in texts], {}, 0, 0, 0)
+    return ModelRequest("chat", url, model, [{"role": "user", "content": text} for text in texts], {}, 0, 0, 0, 0)
 
 
 def record(transcript: PromptRecorder, *texts: str) -> ModelCall:

@@ -235,7 +235,7 @@ async def test_an_abandoned_stream_is_not_cheaper(
     held.release.set()
     for stream in streams:
         await stream.close()
-    expected = {"close after the text": 5_000, "cancel": 1}.get(ending, 9_000)
+    expected = {"close after the text": 5_000, "cancel": 1}.get(ending, 4_096)
     assert [call.usage.output_tokens for call in tasks.model_calls] == [expected]
 
 
