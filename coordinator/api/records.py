@@ -1964,15 +1964,15 @@ AttemptOutcome: TypeAlias = Literal[
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class TaskAttempt(Record, proto="task.TaskAttempt"):
-    """One run of a task."""
+class AttemptInfo(Record, proto="task.AttemptInfo"):
+    """What a caller sees of one run of a task."""
 
     number: int = 0
     """Starts at 1, and continues after a redrive."""
     instance_id: str = ""
     """The worker."""
-    incarnation: str = ""
-    """The worker's incarnation."""
+    app_version: str = ""
+    """The version of the app's code that ran it."""
     started_unix_ms: int = 0
     """When it was claimed."""
     finished_unix_ms: int = 0
@@ -1981,39 +1981,20 @@ class TaskAttempt(Record, proto="task.TaskAttempt"):
     """How it ended."""
     error: str = ""
     """One line, such as "ValueError: no such city"."""
-    tokens: float = 0.0
-    """Model tokens charged to it. Set when the worker reports its end."""
     is_over_quota: bool = False
     """It ended to wait for a quota, or for a limit that concerns only its user."""
+    tokens: float = 0.0
+    """Model tokens charged to it. Set when the worker reports its end."""
+    output_tokens: float = 0.0
+    """The part of `tokens` that models generated."""
     cost_usd: float = 0.0
     """Their cost in US dollars, without the unpriced calls."""
     unpriced_calls: int = 0
     """Model calls whose price is unknown."""
-    output_tokens: float = 0.0
-    """The part of `tokens` that models generated."""
-    app_version: str = ""
-    """The version of the app's code that ran it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class PipelinePosition(Record, proto="task.PipelinePosition"):
-    """Where an item is in its pipeline."""
-
-    definition: PipelineDefinition = field(default_factory=PipelineDefinition._absent)
-    """The pipeline as of submission, so that a deployment does not change items in flight."""
-    stage: int = 0
-    """Index of the current stage."""
-    attempts_max: int = 0
-    """The caller's override for every stage; 0 for each stage's own value."""
-    timeout_s: float = 0.0
-    """The caller's override for every stage; 0 for each stage's own value."""
-    instance_pool: str = ""
-    """The current stage's pool, once a stateless instance has held the stage. It limits what the next stage may
-    be."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class WakeCondition(Record, proto="task.WakeCondition"):
+class WaitInfo(Record, proto="task.WaitInfo"):
     """What a task waits for. The first of these wakes it."""
 
     until_unix_ms: int = 0
@@ -2022,10 +2003,18 @@ class WakeCondition(Record, proto="task.WakeCondition"):
     """The names of signals."""
     children: Sequence[str] = field(default_factory=list)
     """The ids of tasks that must finish."""
-    is_committed: bool = False
-    """It is at a commit point, so its user's next serial task may run."""
-    senders: Sequence[str] = field(default_factory=list)
-    """Items of the form "SIGNAL SENDER". A signal that has none may come from anybody but the user."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TaskQuestion(Record, proto="task.TaskQuestion"):
+    """A wait that the task's user may answer."""
+
+    id: str = ""
+    """Tells it from the task's other waits, also from those for the same signals."""
+    signals: Sequence[str] = field(default_factory=list)
+    """Any one of these signals answers it."""
+    prompt: str = ""
+    """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2049,20 +2038,18 @@ class TaskSignal(Record, proto="task.TaskSignal"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class TaskQuestion(Record, proto="task.TaskQuestion"):
-    """A wait that the task's user may answer."""
+class StageInfo(Record, proto="task.StageInfo"):
+    """Where an item is in its pipeline."""
 
-    id: str = ""
-    """Tells it from the task's other waits, also from those for the same signals."""
-    signals: Sequence[str] = field(default_factory=list)
-    """Any one of these signals answers it."""
-    prompt: str = ""
-    """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
+    definition: PipelineDefinition = field(default_factory=PipelineDefinition._absent)
+    """The pipeline as of submission."""
+    stage: int = 0
+    """Index of the current stage."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class Task(Record, proto="task.Task"):
-    """A task record."""
+class TaskInfo(Record, proto="task.TaskInfo"):
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
 
     id: str = ""
     """Opaque and safe in URLs."""
@@ -2080,26 +2067,43 @@ class Task(Record, proto="task.Task"):
     """A JSON object."""
     result: str = ""
     """JSON; set on success."""
+    finish_reason: str = ""
+    """"length" or "content_filter" if its result, or else its streamed text, ends where a model was cut off."""
     error: str = ""
     """Why it failed, expired or was cancelled."""
-    attempts: Sequence[TaskAttempt] = field(default_factory=list)
+    error_code: str = ""
+    """The code of a failure whose message is meant for the user. A user's token gets a code for any other failure
+    too."""
+    attempts: Sequence[AttemptInfo] = field(default_factory=list)
     """The latest attempts, oldest first."""
     failures: int = 0
     """Attempts since its last finished step that count towards `attempts_max`."""
-    losses: int = 0
-    """Attempts since then that it has lost through no known fault of its own."""
-    pauses: int = 0
-    """Attempts in a row that were paused; 0 once it has got further."""
-    outage_unix_ms: int = 0
-    """Since when it waits for a provider; 0 once it has got further."""
     attempts_max: int = 0
     """It fails after this many failures without a finished step between them."""
-    timeout_s: float = 0.0
-    """How long it may run without finishing a step."""
-    serial: bool = False
-    """See TaskDefinition."""
+    cancel_requested: bool = False
+    """A caller cancelled it while it was running, or part of another task's turn."""
+    waiting_reason: str = ""
+    """Why it is not running."""
+    wait: WaitInfo = field(default_factory=WaitInfo._absent)
+    """Set while its handler sleeps, or waits for a signal or a child."""
+    questions: Sequence[TaskQuestion] = field(default_factory=list)
+    """The waits that its user may answer, except for those whose answer has arrived."""
+    signals: Sequence[TaskSignal] = field(default_factory=list)
+    """Signals that it is not known to have consumed, oldest first."""
+    last_signal_id: str = ""
+    """The id of the last signal that it has consumed, which tells one wait from the next."""
+    is_paused: bool = False
+    """The app's code could not replay it, and it has not got further since."""
+    outage_unix_ms: int = 0
+    """Since when it waits for a provider; 0 once it has got further."""
+    sequence: int = 0
+    """Orders lists. A later task of the same user has a greater one."""
     submitted_unix_ms: int = 0
     """When it was accepted."""
+    run_unix_ms: int = 0
+    """When it was submitted or last redriven."""
+    started_unix_ms: int = 0
+    """When its handler was first called since then; 0 until that is known."""
     due_unix_ms: int = 0
     """Earliest start of the next attempt."""
     expires_unix_ms: int = 0
@@ -2108,81 +2112,35 @@ class Task(Record, proto="task.Task"):
     """Whether `expires_unix_ms` also limits a running attempt."""
     finished_unix_ms: int = 0
     """0 until it is final."""
-    sequence: int = 0
-    """Submission order among the tasks of its owner; about the time of the submission in microseconds."""
-    cancel_requested: bool = False
-    """A caller cancelled it while it was running, or part of another task's turn."""
     outputs: int = 0
     """Stored entries in its output log."""
-    run_unix_ms: int = 0
-    """When it was submitted or last redriven."""
-    caller_id: str = ""
-    """See TaskSubmission."""
-    trace_context: Mapping[str, str] = field(default_factory=dict)
-    """From the submission."""
+    tokens: float = 0.0
+    """Model tokens charged to all its attempts, including those that are no longer listed."""
+    output_tokens: float = 0.0
+    """The part of `tokens` that models generated."""
     parent_id: str = ""
     """The submitting task or the previous pipeline stage."""
-    pipeline: PipelinePosition = field(default_factory=PipelinePosition._absent)
+    pipeline: StageInfo = field(default_factory=StageInfo._absent)
     """Set for pipeline items."""
     next_task_id: str = ""
     """The next stage's task, once forwarded."""
-    waiting_reason: str = ""
-    """Why it is not running. Computed by GetTask and ListTasks."""
-    priority_max: TaskPriority = ""
-    """See TaskSubmission."""
-    wait: WakeCondition = field(default_factory=WakeCondition._absent)
-    """Set while it is suspended. GetTask and ListTasks also set it for an attempt that waits in memory."""
-    signals: Sequence[TaskSignal] = field(default_factory=list)
-    """Signals that its journal is not known to have consumed, oldest first."""
     taker_id: str = ""
     """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
-    output_offset: int = 0
-    """Output positions used by takers that gave it back. The last one retracts the others."""
-    interruptions: int = 0
-    """Attempts that were interrupted."""
-    restarts: int = 0
-    """Those of them after which it kept its place, to take the newer message."""
-    isolate: bool = False
-    """An attempt has crashed or asked for it, so each further one runs alone in a handler process."""
     schedule: str = ""
-    """See TaskSubmission."""
-    started_unix_ms: int = 0
-    """When its handler was first called in this run; 0 until that is known."""
-    latency_origin_unix_ms: int = 0
-    """When it was first due, plus the waits that it has asked for since. Set by its first claim."""
-    has_output: bool = False
-    """An earlier attempt of this run has given output."""
-    tokens: float = 0.0
-    """The sum of TaskAttempt.tokens, including the attempts that are no longer kept."""
-    output_tokens: float = 0.0
-    """The same for TaskAttempt.output_tokens."""
-    last_signal_id: str = ""
-    """The id of the last signal that it has consumed, which tells one wait from the next. Not stored, and not in
-    lists."""
+    """The user's schedule whose run this is, or continues."""
     thread: str = ""
-    """See TaskSubmission."""
+    """The thread in which it is a turn."""
     thread_position: int = 0
     """The position of its message in that thread."""
-    is_serial_in_thread: bool = False
-    """It is serial within its thread, instead of among all tasks of its user."""
-    error_code: str = ""
-    """The code of a failure whose message is meant for the user. A user's token gets a code for any other failure
-    too."""
-    resident_memory_mb: int = 0
-    """See TaskDefinition."""
-    awaited_resident: str = ""
-    """The resident of its user that its last attempt needed. The next one runs where that is, after waking it."""
-    questions: Sequence[TaskQuestion] = field(default_factory=list)
-    """The waits that its user may answer. GetTask leaves out those whose answer has arrived. Not in lists."""
-    finish_reason: str = ""
-    """"length" or "content_filter" if its result, or else its streamed text, ends where a model was cut off."""
+    trace_context: Mapping[str, str] = field(default_factory=dict)
+    """From the submission."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ListTasksResponse(Record, proto="task.ListTasksResponse"):
     """Matching tasks."""
 
-    tasks: Sequence[Task] = field(default_factory=list)
+    tasks: Sequence[TaskInfo] = field(default_factory=list)
     """Newest first."""
     is_truncated: bool = False
     """More tasks may match."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from coordinator.api.records import Task, TaskAttempt
+from coordinator.api.records import AttemptInfo, TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.console.formatting import word
 from coordinator.features.tasks.children import ENTRY_PREFIX
@@ -105,7 +105,7 @@ def _call_row(row: Row, step: Step, chars_max: int) -> Row:
 
 
 def arrange(
-    task: Task, steps: Sequence[Row], children: Mapping[str, Task], *, is_first: bool, is_last: bool
+    task: TaskInfo, steps: Sequence[Row], children: Mapping[str, TaskInfo], *, is_first: bool, is_last: bool
 ) -> list[Row]:
     """Return one stage's queueing, attempts and steps in the order in which they began.
 
@@ -145,13 +145,13 @@ def arrange(
     return rows
 
 
-def _with_record(row: Row, child: Task | None) -> Row:
+def _with_record(row: Row, child: TaskInfo | None) -> Row:
     if child is None:
         return replace(row, note="no record: it is not queued yet, was refused, or has expired")
     return replace(row, end_ms=child.finished_unix_ms, state=child.state, note=child.waiting_reason)
 
 
-def _attempt_row(attempt: TaskAttempt) -> Row:
+def _attempt_row(attempt: AttemptInfo) -> Row:
     version = attempt.app_version and f"version {attempt.app_version}"
     return Row(
         "attempt",
@@ -166,7 +166,7 @@ def _attempt_row(attempt: TaskAttempt) -> Row:
     )
 
 
-def _gap(task: Task, attempt: TaskAttempt, following: TaskAttempt | None) -> Iterator[Row]:
+def _gap(task: TaskInfo, attempt: AttemptInfo, following: AttemptInfo | None) -> Iterator[Row]:
     """Yield the time between an attempt and the next, or the present."""
     start_ms, end_ms = attempt.finished_unix_ms, following.started_unix_ms if following else task.finished_unix_ms
     if (end_ms - start_ms < SHORT_GAP_MS) if following else task.state != "waiting":

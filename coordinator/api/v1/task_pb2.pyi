@@ -666,8 +666,350 @@ class TaskQuestion(_message.Message):
 Global___TaskQuestion: _TypeAlias = TaskQuestion  # noqa: Y015
 
 @_typing.final
+class TaskInfo(_message.Message):
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TraceContextEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    FINISH_REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_CODE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
+    CANCEL_REQUESTED_FIELD_NUMBER: _builtins.int
+    WAITING_REASON_FIELD_NUMBER: _builtins.int
+    WAIT_FIELD_NUMBER: _builtins.int
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    LAST_SIGNAL_ID_FIELD_NUMBER: _builtins.int
+    IS_PAUSED_FIELD_NUMBER: _builtins.int
+    OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    RUN_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DUE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
+    HAS_DEADLINE_FIELD_NUMBER: _builtins.int
+    FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    OUTPUTS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    PARENT_ID_FIELD_NUMBER: _builtins.int
+    PIPELINE_FIELD_NUMBER: _builtins.int
+    NEXT_TASK_ID_FIELD_NUMBER: _builtins.int
+    TAKER_ID_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
+    THREAD_FIELD_NUMBER: _builtins.int
+    THREAD_POSITION_FIELD_NUMBER: _builtins.int
+    TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Opaque and safe in URLs."""
+    name: _builtins.str
+    """The handler. For a pipeline item, that of the current stage."""
+    user: _builtins.str
+    """May be empty."""
+    pool: _builtins.str
+    """The pool."""
+    priority: _catalog_pb2.TaskPriority.ValueType
+    """The class."""
+    state: Global___TaskState.ValueType
+    """The state."""
+    arguments: _builtins.str
+    """A JSON object."""
+    result: _builtins.str
+    """JSON; set on success."""
+    finish_reason: _builtins.str
+    """"length" or "content_filter" if its result, or else its streamed text, ends where a model was cut off."""
+    error: _builtins.str
+    """Why it failed, expired or was cancelled."""
+    error_code: _builtins.str
+    """The code of a failure whose message is meant for the user. A user's token gets a code for any other failure too."""
+    failures: _builtins.int
+    """Attempts since its last finished step that count towards `attempts_max`."""
+    attempts_max: _builtins.int
+    """It fails after this many failures without a finished step between them."""
+    cancel_requested: _builtins.bool
+    """A caller cancelled it while it was running, or part of another task's turn."""
+    waiting_reason: _builtins.str
+    """Why it is not running."""
+    last_signal_id: _builtins.str
+    """The id of the last signal that it has consumed, which tells one wait from the next."""
+    is_paused: _builtins.bool
+    """The app's code could not replay it, and it has not got further since."""
+    outage_unix_ms: _builtins.int
+    """Since when it waits for a provider; 0 once it has got further."""
+    sequence: _builtins.int
+    """Orders lists. A later task of the same user has a greater one."""
+    submitted_unix_ms: _builtins.int
+    """When it was accepted."""
+    run_unix_ms: _builtins.int
+    """When it was submitted or last redriven."""
+    started_unix_ms: _builtins.int
+    """When its handler was first called since then; 0 until that is known."""
+    due_unix_ms: _builtins.int
+    """Earliest start of the next attempt."""
+    expires_unix_ms: _builtins.int
+    """No attempt starts after this time. Without a deadline, each attempt and its delay postpone it."""
+    has_deadline: _builtins.bool
+    """Whether `expires_unix_ms` also limits a running attempt."""
+    finished_unix_ms: _builtins.int
+    """0 until it is final."""
+    outputs: _builtins.int
+    """Stored entries in its output log."""
+    tokens: _builtins.float
+    """Model tokens charged to all its attempts, including those that are no longer listed."""
+    output_tokens: _builtins.float
+    """The part of `tokens` that models generated."""
+    parent_id: _builtins.str
+    """The submitting task or the previous pipeline stage."""
+    next_task_id: _builtins.str
+    """The next stage's task, once forwarded."""
+    taker_id: _builtins.str
+    """The task that has taken this one with `ctx.take_pending`. Its outcome and output are also this task's."""
+    schedule: _builtins.str
+    """The user's schedule whose run this is, or continues."""
+    thread: _builtins.str
+    """The thread in which it is a turn."""
+    thread_position: _builtins.int
+    """The position of its message in that thread."""
+    @_builtins.property
+    def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptInfo]:
+        """The latest attempts, oldest first."""
+
+    @_builtins.property
+    def wait(self) -> Global___WaitInfo:
+        """Set while its handler sleeps, or waits for a signal or a child."""
+
+    @_builtins.property
+    def questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskQuestion]:
+        """The waits that its user may answer, except for those whose answer has arrived."""
+
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSignal]:
+        """Signals that it is not known to have consumed, oldest first."""
+
+    @_builtins.property
+    def pipeline(self) -> Global___StageInfo:
+        """Set for pipeline items."""
+
+    @_builtins.property
+    def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """From the submission."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        user: _builtins.str = ...,
+        pool: _builtins.str = ...,
+        priority: _catalog_pb2.TaskPriority.ValueType = ...,
+        state: Global___TaskState.ValueType = ...,
+        arguments: _builtins.str = ...,
+        result: _builtins.str = ...,
+        finish_reason: _builtins.str = ...,
+        error: _builtins.str = ...,
+        error_code: _builtins.str = ...,
+        attempts: _abc.Iterable[Global___AttemptInfo] | None = ...,
+        failures: _builtins.int = ...,
+        attempts_max: _builtins.int = ...,
+        cancel_requested: _builtins.bool = ...,
+        waiting_reason: _builtins.str = ...,
+        wait: Global___WaitInfo | None = ...,
+        questions: _abc.Iterable[Global___TaskQuestion] | None = ...,
+        signals: _abc.Iterable[Global___TaskSignal] | None = ...,
+        last_signal_id: _builtins.str = ...,
+        is_paused: _builtins.bool = ...,
+        outage_unix_ms: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        submitted_unix_ms: _builtins.int = ...,
+        run_unix_ms: _builtins.int = ...,
+        started_unix_ms: _builtins.int = ...,
+        due_unix_ms: _builtins.int = ...,
+        expires_unix_ms: _builtins.int = ...,
+        has_deadline: _builtins.bool = ...,
+        finished_unix_ms: _builtins.int = ...,
+        outputs: _builtins.int = ...,
+        tokens: _builtins.float = ...,
+        output_tokens: _builtins.float = ...,
+        parent_id: _builtins.str = ...,
+        pipeline: Global___StageInfo | None = ...,
+        next_task_id: _builtins.str = ...,
+        taker_id: _builtins.str = ...,
+        schedule: _builtins.str = ...,
+        thread: _builtins.str = ...,
+        thread_position: _builtins.int = ...,
+        trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskInfo: _TypeAlias = TaskInfo  # noqa: Y015
+
+@_typing.final
+class AttemptInfo(_message.Message):
+    """What a caller sees of one run of a task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    APP_VERSION_FIELD_NUMBER: _builtins.int
+    STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    IS_OVER_QUOTA_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Starts at 1, and continues after a redrive."""
+    instance_id: _builtins.str
+    """The worker."""
+    app_version: _builtins.str
+    """The version of the app's code that ran it."""
+    started_unix_ms: _builtins.int
+    """When it was claimed."""
+    finished_unix_ms: _builtins.int
+    """0 while it runs."""
+    outcome: Global___AttemptOutcome.ValueType
+    """How it ended."""
+    error: _builtins.str
+    """One line, such as "ValueError: no such city"."""
+    is_over_quota: _builtins.bool
+    """It ended to wait for a quota, or for a limit that concerns only its user."""
+    tokens: _builtins.float
+    """Model tokens charged to it. Set when the worker reports its end."""
+    output_tokens: _builtins.float
+    """The part of `tokens` that models generated."""
+    cost_usd: _builtins.float
+    """Their cost in US dollars, without the unpriced calls."""
+    unpriced_calls: _builtins.int
+    """Model calls whose price is unknown."""
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        instance_id: _builtins.str = ...,
+        app_version: _builtins.str = ...,
+        started_unix_ms: _builtins.int = ...,
+        finished_unix_ms: _builtins.int = ...,
+        outcome: Global___AttemptOutcome.ValueType = ...,
+        error: _builtins.str = ...,
+        is_over_quota: _builtins.bool = ...,
+        tokens: _builtins.float = ...,
+        output_tokens: _builtins.float = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttemptInfo: _TypeAlias = AttemptInfo  # noqa: Y015
+
+@_typing.final
+class WaitInfo(_message.Message):
+    """What a task waits for. The first of these wakes it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    CHILDREN_FIELD_NUMBER: _builtins.int
+    until_unix_ms: _builtins.int
+    """0 for none."""
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of signals."""
+
+    @_builtins.property
+    def children(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of tasks that must finish."""
+
+    def __init__(
+        self,
+        *,
+        until_unix_ms: _builtins.int = ...,
+        signals: _abc.Iterable[_builtins.str] | None = ...,
+        children: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "signals", b"signals", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitInfo: _TypeAlias = WaitInfo  # noqa: Y015
+
+@_typing.final
+class StageInfo(_message.Message):
+    """Where an item is in its pipeline."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEFINITION_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    stage: _builtins.int
+    """Index of the current stage."""
+    @_builtins.property
+    def definition(self) -> _catalog_pb2.PipelineDefinition:
+        """The pipeline as of submission."""
+
+    def __init__(
+        self,
+        *,
+        definition: _catalog_pb2.PipelineDefinition | None = ...,
+        stage: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "stage", b"stage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StageInfo: _TypeAlias = StageInfo  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
-    """A task record."""
+    """A task as its owner stores it. It is private and may change: callers get a TaskInfo."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1083,13 +1425,13 @@ class GetTaskResponse(_message.Message):
 
     TASK_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def task(self) -> Global___Task:
+    def task(self) -> Global___TaskInfo:
         """The whole record."""
 
     def __init__(
         self,
         *,
-        task: Global___Task | None = ...,
+        task: Global___TaskInfo | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1221,7 +1563,7 @@ class WaitTasksResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskInfo]:
         """The final records."""
 
     @_builtins.property
@@ -1231,7 +1573,7 @@ class WaitTasksResponse(_message.Message):
     def __init__(
         self,
         *,
-        tasks: _abc.Iterable[Global___Task] | None = ...,
+        tasks: _abc.Iterable[Global___TaskInfo] | None = ...,
         errors: _abc.Mapping[_builtins.str, _cluster_pb2.ErrorDetail] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -1286,14 +1628,14 @@ class StreamTaskResponse(_message.Message):
         """In order."""
 
     @_builtins.property
-    def task(self) -> Global___Task:
+    def task(self) -> Global___TaskInfo:
         """The final record; set only in the last response."""
 
     def __init__(
         self,
         *,
         output: _abc.Iterable[Global___TaskOutput] | None = ...,
-        task: Global___Task | None = ...,
+        task: Global___TaskInfo | None = ...,
         waiting_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
@@ -1424,13 +1766,13 @@ class TaskUpdate(_message.Message):
     number: _builtins.int
     """The subscription."""
     waiting_reason: _builtins.str
-    """The task has begun to wait for a provider, or was paused. See Task."""
+    """The task has begun to wait for a provider, or was paused. See TaskInfo."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
         """In order."""
 
     @_builtins.property
-    def task(self) -> Global___Task:
+    def task(self) -> Global___TaskInfo:
         """The final record."""
 
     @_builtins.property
@@ -1450,7 +1792,7 @@ class TaskUpdate(_message.Message):
         *,
         number: _builtins.int = ...,
         output: _abc.Iterable[Global___TaskOutput] | None = ...,
-        task: Global___Task | None = ...,
+        task: Global___TaskInfo | None = ...,
         error: _cluster_pb2.ErrorDetail | None = ...,
         waiting_reason: _builtins.str = ...,
         events: _abc.Iterable[_thread_pb2.ThreadEvent] | None = ...,
@@ -1554,13 +1896,13 @@ class CancelTaskResponse(_message.Message):
 
     TASK_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def task(self) -> Global___Task:
+    def task(self) -> Global___TaskInfo:
         """The task after the request."""
 
     def __init__(
         self,
         *,
-        task: Global___Task | None = ...,
+        task: Global___TaskInfo | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1700,7 +2042,7 @@ class ListTasksResponse(_message.Message):
     is_truncated: _builtins.bool
     """More tasks may match."""
     @_builtins.property
-    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Task]:
+    def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskInfo]:
         """Newest first."""
 
     @_builtins.property
@@ -1714,7 +2056,7 @@ class ListTasksResponse(_message.Message):
     def __init__(
         self,
         *,
-        tasks: _abc.Iterable[Global___Task] | None = ...,
+        tasks: _abc.Iterable[Global___TaskInfo] | None = ...,
         is_truncated: _builtins.bool = ...,
         silent_shards: _abc.Iterable[_builtins.int] | None = ...,
         ranges: _abc.Iterable[Global___HashRange] | None = ...,

@@ -125,7 +125,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
 
     async def wait(
         self, timeout_s: float | None = None, *, load: bool = True, on_waiting: OnWaiting = _log.warning
-    ) -> records.Task:
+    ) -> records.TaskInfo:
         """Wait for the task and return its final record, whatever the outcome.
 
         Args:
@@ -138,7 +138,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
         task = await self._wait(timeout_s, on_waiting)
-        return from_proto(records.Task, await self._loaded(task) if load else task)
+        return from_proto(records.TaskInfo, await self._loaded(task) if load else task)
 
     async def stream(
         self, timeout_s: float | None = None, *, on_waiting: OnWaiting = _log.warning
@@ -202,22 +202,22 @@ class AsyncTaskHandle(Generic[Returned_co]):
         """Return the first steps and each attempt's last log lines, shortened for display."""
         return await self._router.overview(self.id)
 
-    async def get(self, *, load: bool = True) -> records.Task:
+    async def get(self, *, load: bool = True) -> records.TaskInfo:
         """Return the task's record: its state, attempts, and why it is waiting.
 
         Args:
             load: Download large arguments and results. Otherwise they appear as `<blob ID, SIZE bytes>`.
         """
         task = await self._router.get(self.id)
-        return from_proto(records.Task, await self._loaded(task) if load else task)
+        return from_proto(records.TaskInfo, await self._loaded(task) if load else task)
 
-    async def cancel(self) -> records.Task:
+    async def cancel(self) -> records.TaskInfo:
         """Cancel the task and its children, and return its record.
 
         The task commits nothing more. The exception is a message that a running turn has taken: cancelling it takes
         effect only if that turn gives it back. Large values in the record are not downloaded; see `get`.
         """
-        return from_proto(records.Task, await self._router.cancel(self.id))
+        return from_proto(records.TaskInfo, await self._router.cancel(self.id))
 
     async def signal(self, name: str, value: Any = True, *, idempotency_key: str = "") -> None:
         """Send a value to the task's `ctx.wait_for(name)`, and return once it is durable. It may precede the wait.
@@ -235,13 +235,13 @@ class AsyncTaskHandle(Generic[Returned_co]):
         """
         await self._router.signal(self.id, new_signal(name, value, idempotency_key))
 
-    async def _wait(self, timeout_s: float | None, on_waiting: OnWaiting) -> task_pb2.Task:
+    async def _wait(self, timeout_s: float | None, on_waiting: OnWaiting) -> task_pb2.TaskInfo:
         if timeout_s is None:
             return await self._router.wait(self.id, on_waiting)
         async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
             return await self._router.wait(self.id, on_waiting)
 
-    async def _loaded(self, task: task_pb2.Task) -> task_pb2.Task:
+    async def _loaded(self, task: task_pb2.TaskInfo) -> task_pb2.TaskInfo:
         if split_reference(task.arguments) or split_reference(task.result):
             task, blobs = copy(task), self._router.blobs(task.user)  # Waiters share the record.
             task.arguments, task.result = await load_value(blobs, task.arguments), await load_value(blobs, task.result)

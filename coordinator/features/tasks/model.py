@@ -111,7 +111,7 @@ def state_name(state: task_pb2.TaskState.ValueType) -> str:
     return task_pb2.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
 
 
-def user_error(task: task_pb2.Task) -> tuple[str, str]:
+def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
     """Return the error code and message that may be shown to a task's user, or two empty strings if it has no error.
 
     Exception text is withheld, because it can contain secrets. The message has the task's id for an operator instead.

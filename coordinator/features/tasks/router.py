@@ -20,7 +20,7 @@ from importlib import import_module
 from typing import Any, TypeVar
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskCredential, TaskSubmission, TaskSubscription
+from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskCredential, TaskInfo, TaskSubmission, TaskSubscription
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.formatting import format_names
@@ -58,7 +58,7 @@ def waiting_line(task_id: str, update: task_pb2.TaskUpdate) -> str:
     return f"task {task_id} is waiting: {update.waiting_reason}"
 
 
-def task_result(task: Task) -> str:
+def task_result(task: task_pb2.Task | TaskInfo) -> str:
     """Return a finished task's result as it is stored. Raises TaskFailed, TaskCancelled or TaskExpired."""
     if task.state == task_pb2.TASK_STATE_SUCCEEDED:
         return task.result or "null"
@@ -248,7 +248,7 @@ class TaskRouter:
         """Make a TaskService call on a task's owner. Raises TaskNotFound for a malformed id."""
         return await self.call_at(model.task_hash(task_id), method, request)
 
-    async def get(self, task_id: str) -> Task:
+    async def get(self, task_id: str) -> TaskInfo:
         """Return a task's record. Raises TaskNotFound."""
         return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id))
 
@@ -257,7 +257,7 @@ class TaskRouter:
         task = await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id, adds_descendants=True))
         return task.tokens, task.output_tokens
 
-    async def stages(self, task_id: str) -> list[Task]:
+    async def stages(self, task_id: str) -> list[TaskInfo]:
         """Return the records of a pipeline item's stages in order, or a plain task's. Raises TaskNotFound."""
         stages = [await self._get_stage(task_id)]
         while stages[-1].next_task_id:
@@ -321,7 +321,7 @@ class TaskRouter:
             overview.add_lines(stage, entries)
         return overview
 
-    async def cancel(self, task_id: str) -> Task:
+    async def cancel(self, task_id: str) -> TaskInfo:
         """Request cancellation and return the task, which may still be running. Raises TaskNotFound."""
         return await self._task_call("CancelTask", task_pb2.CancelTaskRequest(id=task_id))
 
@@ -329,7 +329,7 @@ class TaskRouter:
         """Buffer a signal for a task. Raises TaskNotFound, TaskFinished or TooManySignals."""
         await self.call(task_id, "SignalTask", task_pb2.SignalTaskRequest(id=task_id, signal=signal))
 
-    async def wait(self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None) -> Task:
+    async def wait(self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None) -> TaskInfo:
         """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
         follow = _Follow(self, model.task_hash(task_id), TaskSubscription(id=task_id))
         try:
@@ -376,11 +376,11 @@ class TaskRouter:
                 self._background.spawn(stream.run())
         return stream.subscribe(wanted, place, self._credential() if self._credential else None)
 
-    async def _get_stage(self, task_id: str) -> Task:
+    async def _get_stage(self, task_id: str) -> TaskInfo:
         return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id, is_stage=True))
 
-    async def _task_call(self, method: str, request: task_pb2.GetTaskRequest | task_pb2.CancelTaskRequest) -> Task:
-        task: Task = (await self.call(request.id, method, request)).task
+    async def _task_call(self, method: str, request: task_pb2.GetTaskRequest | task_pb2.CancelTaskRequest) -> TaskInfo:
+        task: TaskInfo = (await self.call(request.id, method, request)).task
         return task
 
     # All owners

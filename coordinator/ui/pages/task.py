@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from coordinator.api.conversion import from_proto
-from coordinator.api.records import Task
+from coordinator.api.records import TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.features.tasks.history import LogLine, shorten
@@ -52,7 +52,7 @@ class Window(NamedTuple):
 class Stage(NamedTuple):
     """What the page shows of a plain task, or of one stage of a pipeline."""
 
-    task: Task
+    task: TaskInfo
     rows: list[Row]
     steps: Window
     lines: list[LogLine]
@@ -82,14 +82,14 @@ async def _lines(router: TaskRouter, task_id: str, run_ms: int, after: int, end:
     ]
 
 
-async def _children(router: TaskRouter, ids: tuple[str, ...]) -> dict[str, Task]:
+async def _children(router: TaskRouter, ids: tuple[str, ...]) -> dict[str, TaskInfo]:
     found = {}
 
     async def read(task_id: str) -> None:
         with suppress(TaskNotFound):
-            task = from_proto(Task, await router.get(task_id))
+            task = from_proto(TaskInfo, await router.get(task_id))
             reason = task.waiting_reason
-            found[task_id] = Task(state=task.state, finished_unix_ms=task.finished_unix_ms, waiting_reason=reason)
+            found[task_id] = TaskInfo(state=task.state, finished_unix_ms=task.finished_unix_ms, waiting_reason=reason)
 
     for start in range(0, len(ids), CONCURRENT_CALLS):
         await asyncio.gather(*map(read, ids[start : start + CONCURRENT_CALLS]))
@@ -97,7 +97,7 @@ async def _children(router: TaskRouter, ids: tuple[str, ...]) -> dict[str, Task]
 
 
 async def _read_window(
-    view: View, task: Task, log: str, read: Callable[..., Awaitable[list[T]]]
+    view: View, task: TaskInfo, log: str, read: Callable[..., Awaitable[list[T]]]
 ) -> tuple[list[T], Window]:
     router, wanted_end = view.cluster.task_router, view.number(f"{log}{task.pipeline.stage}", int, "0")
     window = Window.ending_at(wanted_end, await view.read(_length, router, task.id, log) or 0)
@@ -112,7 +112,7 @@ async def _read_window(
     return [each for block in blocks for each in block or ()], window
 
 
-async def _stage(view: View, task: Task) -> Stage:
+async def _stage(view: View, task: TaskInfo) -> Stage:
     (steps, window), (lines, log) = await asyncio.gather(
         _read_window(view, task, "steps", _steps), _read_window(view, task, "lines", _lines)
     )
@@ -123,8 +123,8 @@ async def _stage(view: View, task: Task) -> Stage:
     return Stage(task, rows, window, lines, log)
 
 
-async def _records(router: TaskRouter, task_id: str) -> list[Task]:
-    return [from_proto(Task, each) for each in await router.stages(task_id)]
+async def _records(router: TaskRouter, task_id: str) -> list[TaskInfo]:
+    return [from_proto(TaskInfo, each) for each in await router.stages(task_id)]
 
 
 async def _task(view: View) -> Context:

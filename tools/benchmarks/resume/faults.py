@@ -19,7 +19,7 @@ LEAD_S = 4.0
 """Time for tasks to start before their owner freezes."""
 
 
-async def fail_holder(fleet: Fleet, worker_id: str, fault: signal.Signals) -> tuple[float, list[task_pb2.Task]]:
+async def fail_holder(fleet: Fleet, worker_id: str, fault: signal.Signals) -> tuple[float, list[task_pb2.TaskInfo]]:
     """Signal a worker. Return the seconds until a client has the results of all its tasks, and their records."""
     async with asyncio.timeout(TIMEOUT_S):
         held: list[str] = []
@@ -30,7 +30,7 @@ async def fail_holder(fleet: Fleet, worker_id: str, fault: signal.Signals) -> tu
         return await _time_results(fleet, held, worker_id, fault, time.time() + 2 * POLL_S)
 
 
-async def freeze_owner(fleet: Fleet) -> tuple[float, list[task_pb2.Task]]:
+async def freeze_owner(fleet: Fleet) -> tuple[float, list[task_pb2.TaskInfo]]:
     """Freeze a worker just before its users' tasks end on all the others. Return like `fail_holder`."""
     async with asyncio.timeout(TIMEOUT_S):
         worker_id, until_s = await fleet.find("owner"), time.time() + LEAD_S
@@ -54,7 +54,7 @@ async def _start_tasks(fleet: Fleet, worker_id: str, until_unix_s: float) -> dic
 
 async def _time_results(
     fleet: Fleet, task_ids: list[str], worker_id: str, fault: signal.Signals, at_unix_s: float
-) -> tuple[float, list[task_pb2.Task]]:
+) -> tuple[float, list[task_pb2.TaskInfo]]:
     results = asyncio.gather(*map(fleet.client.task_router.wait, task_ids))
     await asyncio.sleep(at_unix_s - time.time())
     psutil.Process(fleet.cluster.process(worker_id).process_id).send_signal(fault)

@@ -208,7 +208,7 @@ class _Reply:
             events.append(self._chunk([], usage=await self._usage()))
         return b"".join([*events, b"data: [DONE]\n\n"])
 
-    async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.Task:
+    async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.TaskInfo:
         """Pass on the task's output, and return its final record."""
         size_bytes = 0
         async with aclosing(self._router.stream(self._task_id)) as updates:
@@ -218,7 +218,7 @@ class _Reply:
                 await take(update)
         return update.task
 
-    async def _result(self, task: task_pb2.Task) -> str | None:
+    async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
         if large := parse_reference(stored := task_result(task)):
             self._check_size(large.size_bytes)

@@ -315,7 +315,7 @@ class TaskRoutes:
         credential = task_pb2.TaskCredential(token=secret)
         return token, self._unrestricted_router.on_behalf_of(lambda: credential)
 
-    async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.Task | None:
+    async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.TaskInfo | None:
         """Return the final record, or None if the task does not finish in time."""
         if not wait_s:
             return None
@@ -377,7 +377,7 @@ class TaskRoutes:
         opening: bytes,
         after: task_pb2.TaskOutput | None = None,
     ) -> web.StreamResponse:
-        large: task_pb2.Task | None = None
+        large: task_pb2.TaskInfo | None = None
 
         async def chunks() -> AsyncGenerator[bytes, None]:
             nonlocal large
@@ -401,7 +401,7 @@ class TaskRoutes:
 
 
 async def _send_large_result(
-    request: web.Request, response: web.StreamResponse, router: TaskRouter, task: task_pb2.Task
+    request: web.Request, response: web.StreamResponse, router: TaskRouter, task: task_pb2.TaskInfo
 ) -> None:
     event = encode_event("done", schema.encode(schema.Task.from_proto(task))).decode()
     try:

@@ -265,7 +265,7 @@ class Attempt:
     app_version: str
 
     @classmethod
-    def from_proto(cls, attempt: task_pb2.TaskAttempt) -> Self:
+    def from_proto(cls, attempt: task_pb2.AttemptInfo) -> Self:
         """Convert a stored attempt."""
         name = task_pb2.AttemptOutcome.Name(attempt.outcome).removeprefix("ATTEMPT_OUTCOME_").lower()
         return cls(
@@ -299,7 +299,7 @@ class Task:
     thread: str | None
 
     @classmethod
-    def from_proto(cls, task: task_pb2.Task) -> Self:
+    def from_proto(cls, task: task_pb2.TaskInfo) -> Self:
         """Convert a task record."""
         return cls(
             id=task.id,

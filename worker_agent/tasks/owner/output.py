@@ -20,6 +20,7 @@ from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskOutput, TaskUpda
 from coordinator.common.model.errors import CoordinatorError, NotPrimary
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.features.tasks.views import publish
 from worker_agent.tasks.owner import lifecycle, queries
 from worker_agent.tasks.owner.rows import OUTPUTS, RETRACTIONS, Home, log_prefix
 
@@ -133,7 +134,7 @@ class TaskFollower(Subscriber):
 
     def pull(self, update: TaskUpdate) -> None:
         if isinstance(self._end, Task):
-            update.task.CopyFrom(self._end)
+            update.task.CopyFrom(publish(self._end))
         elif self._end is not None:
             update.error.CopyFrom(encode_error(self._end))
         while not self._is_ending:

@@ -19,6 +19,7 @@ from coordinator.api.v1.task_pb2 import (
     ListTasksResponse,
     ReadJournalResponse,
     Task,
+    TaskInfo,
     TaskQuestion,
     TaskState,
     TaskSubmission,
@@ -27,7 +28,7 @@ from coordinator.api.v1.task_pb2 import (
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model
+from coordinator.features.tasks import model, views
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
 from worker_agent.tasks.dispatcher.obstacles import cause_of
 from worker_agent.tasks.dispatcher.queues import Phase
@@ -283,7 +284,7 @@ def list_tasks(owners: list[Owner], request: ListTasksRequest, scope: Scope, pag
                 ]
         yield
     heapq.heapify(heap)
-    found: dict[str, Task] = {}
+    found: dict[str, TaskInfo] = {}
     searched = spent_bytes = 0
     while heap and len(found) <= limit and searched <= model.LIST_TASKS_MAX + limit:
         _, _, candidate, source = heapq.heappop(heap)
@@ -293,7 +294,7 @@ def list_tasks(owners: list[Owner], request: ListTasksRequest, scope: Scope, pag
             task, searched, spent_bytes = _explain(candidate[1].owner, row), searched + 1, spent_bytes + row.ByteSize()
             queue, pipeline = model.CLASSES[task.priority].queue, task.pipeline.definition.name
             if task.state in states and matches(task.pool, queue, task.name, pipeline, task.user):
-                found[task.id] = _summary(task)
+                found[task.id] = views.for_list(views.publish(task))
         if (spent_bytes := spent_bytes + 4096) >= LIST_SLICE_BYTES:
             spent_bytes = 0
             yield
@@ -315,14 +316,3 @@ def _indexed(home: Home, kind: str, first: int, last: int) -> Iterator[Candidate
                 return
             yield int(sequence, 16), home, f"{home.hash:016x}-{token}"
         before, count = page[-1][0], min(4 * count, 128)
-
-
-def _summary(task: Task) -> Task:
-    """Remove everything that the reader role must not see."""
-    for name in ("arguments", "result", "error", "trace_context", "signals", "questions"):
-        task.ClearField(name)
-    if task.HasField("wait"):  # A listing must fit into one message.
-        del task.wait.signals[WAITS_LISTED:], task.wait.children[WAITS_LISTED:]
-    for attempt in task.attempts:
-        attempt.error = ""
-    return Task.FromString(task.SerializeToString())  # Clearing a field does not free its memory.

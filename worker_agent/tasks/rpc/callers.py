@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,7 +21,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
-from coordinator.api.v1.task_pb2 import Task, TaskCredential, TaskSubmission
+from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
 from coordinator.common.model.keys import SYSTEM_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
@@ -30,7 +29,7 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.tasks import model
+from coordinator.features.tasks import model, views
 from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
 from coordinator.features.tasks.settings import TaskSettings
@@ -42,7 +41,6 @@ from worker_agent.tasks.owner.rows import Home
 
 VERIFIED_TOGETHER = 50
 """How many credentials are verified per event loop iteration. Fifty new user tokens take about 10 ms."""
-_ABOUT_OTHERS = re.compile(rf"(?s); other tasks queued at .*|(?<=it awaits the result) of task .*|{model.CAUSE}.*")
 
 
 class Caller(NamedTuple):
@@ -133,16 +131,9 @@ class Caller(NamedTuple):
         self.check_access(home)
         return home, row
 
-    def redact(self, task: Task) -> Task:
-        """Remove what a task tells a user about the app's exceptions and other users' tasks, and return the task."""
-        if self.scope.user is not None:
-            del task.wait.children[:], task.signals[:]
-            task.waiting_reason = task.waiting_reason and _ABOUT_OTHERS.sub("", task.waiting_reason)
-            if task.error:
-                task.error_code, task.error = model.user_error(task)
-            for attempt in task.attempts:
-                attempt.error = ""
-        return task
+    def redact(self, task: TaskInfo) -> TaskInfo:
+        """Return what this caller may see of a task that it may know of."""
+        return task if self.scope.user is None else views.for_user(task)
 
     @property
     def sender(self) -> str:

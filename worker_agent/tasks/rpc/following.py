@@ -12,7 +12,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, No
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.ticks import DelayedEvent
-from coordinator.features.tasks import model
+from coordinator.features.tasks import model, views
 from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
@@ -176,5 +176,5 @@ class FollowStream:
                 update.waiting_reason = update.waiting_reason.partition(model.CAUSE)[0]
             if follower.has_ended:
                 self._end(each.number)
-                if update.HasField("task"):
-                    each.caller.redact(update.task)
+                if each.caller.scope.user is not None and update.HasField("task"):
+                    update.task.CopyFrom(views.for_user(update.task))

@@ -28,7 +28,7 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
-from coordinator.features.tasks import model
+from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.data.state.writes import check_user
@@ -121,8 +121,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return await self._router.call(request.id, "GetTask", request)  # type: ignore[no-any-return]
 
-        def describe(home: Home, row: TaskRow) -> task_pb2.Task:
-            return queries.describe(home, row if request.is_stage else home.owner.current(home, row), request.id)
+        def describe(home: Home, row: TaskRow) -> task_pb2.TaskInfo:
+            stage = row if request.is_stage else home.owner.current(home, row)
+            return views.publish(queries.describe(home, stage, request.id))
 
         task = await self._with_task(caller, request.id, describe)
         if request.adds_descendants:
@@ -176,9 +177,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
 
-        def cancel(home: Home, row: TaskRow) -> task_pb2.Task:
+        def cancel(home: Home, row: TaskRow) -> task_pb2.TaskInfo:
             home.owner.cancel(home, row)
-            return queries.describe(home, home.owner.current(home, row), request.id)
+            return views.publish(queries.describe(home, home.owner.current(home, row), request.id))
 
         task = await self._with_task(caller, request.id, cancel, is_change=True)
         return task_pb2.CancelTaskResponse(task=caller.redact(task))
@@ -259,8 +260,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         page = task_pb2.ListTasksResponse(ranges=ranges_of(owners))
         steps = queries.list_tasks(owners, request, caller.scope, page)
         await self._fill_page(owners, steps, lambda: [task.id for task in page.tasks])
-        for task in page.tasks:
-            caller.redact(task)
+        if caller.scope.user is not None:
+            for task in page.tasks:
+                task.CopyFrom(views.for_user(task))
         return page
 
     async def _fill_page(self, owners: list[Owner], steps: Iterator[None], task_ids: Callable[[], list[str]]) -> None:

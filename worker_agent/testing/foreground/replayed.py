@@ -149,7 +149,7 @@ class _Recording:
     """The `Runtime` of a replay."""
 
     def __init__(
-        self, reader: _Reader, cluster: AsyncClusterClient, task: task_pb2.Task, attempt: task_pb2.TaskAttempt
+        self, reader: _Reader, cluster: AsyncClusterClient, task: task_pb2.TaskInfo, attempt: task_pb2.AttemptInfo
     ) -> None:
         self._reader = reader
         self._router = cluster.task_router

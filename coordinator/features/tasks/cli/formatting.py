@@ -28,7 +28,7 @@ def value_text(value: object) -> str:
     return multiline(value) if isinstance(value, str) else json_text(value)
 
 
-def task_to_plain(task: records.Task) -> dict[str, Plain]:
+def task_to_plain(task: records.TaskInfo) -> dict[str, Plain]:
     """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
     return to_plain(task) | {
         "arguments": decode_value(task.arguments or "{}"),
@@ -36,7 +36,7 @@ def task_to_plain(task: records.Task) -> dict[str, Plain]:
     }
 
 
-def overview_to_plain(task: records.Task, overview: Overview) -> dict[str, Plain]:
+def overview_to_plain(task: records.TaskInfo, overview: Overview) -> dict[str, Plain]:
     """Convert a task with the shortened steps and logs that `task_text` shows."""
     attempts = [to_plain(each) | {"log": overview.log(task.pipeline.stage, each.number, "")} for each in task.attempts]
     steps = [step_to_plain(step) for step in overview.steps]
@@ -48,7 +48,7 @@ def step_to_plain(step: Step) -> dict[str, Plain]:
     return vars(step) | {"model_call": step.model_call and asdict(step.model_call)}
 
 
-def task_text(task: records.Task, overview: Overview) -> str:
+def task_text(task: records.TaskInfo, overview: Overview) -> str:
     """Format a task with its first steps, and its attempts with the end of their logs."""
     pipeline, is_waiting = task.pipeline.definition, task.state == "waiting"
     signals = ", ".join(f"{each.name} from {each.sender}" for each in task.signals)
@@ -67,7 +67,10 @@ def task_text(task: records.Task, overview: Overview) -> str:
         ("parent", task.parent_id),
         ("taken by", task.taker_id),
         ("submitted", local_time(task.submitted_unix_ms)),
-        ("next attempt", local_time(task.due_unix_ms) if is_waiting and (task.pauses or task.outage_unix_ms) else ""),
+        (
+            "next attempt",
+            local_time(task.due_unix_ms) if is_waiting and (task.is_paused or task.outage_unix_ms) else "",
+        ),
         ("expires", _expiry(task) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
@@ -86,9 +89,9 @@ def task_text(task: records.Task, overview: Overview) -> str:
     return join_sections(*sections)
 
 
-def _state_text(task: records.Task) -> str:
-    if task.state == "waiting" and (task.pauses or task.outage_unix_ms):
-        return "waiting, paused" if task.pauses else "waiting for a provider"
+def _state_text(task: records.TaskInfo) -> str:
+    if task.state == "waiting" and (task.is_paused or task.outage_unix_ms):
+        return "waiting, paused" if task.is_paused else "waiting for a provider"
     is_stopping = task.cancel_requested and not task.finished_unix_ms
     return task.state + (", cancellation requested" if is_stopping else "")
 
@@ -122,7 +125,7 @@ def _call_details(call: ModelCall) -> list[tuple[str, str]]:
     return details + [each for each in (("reply", call.reply), ("error", call.error)) if each[1]]
 
 
-def _usage_text(attempts: Sequence[records.TaskAttempt]) -> str:
+def _usage_text(attempts: Sequence[records.AttemptInfo]) -> str:
     tokens, cost_usd = sum(each.tokens for each in attempts), sum(each.cost_usd for each in attempts)
     cost = money(cost_usd, sum(each.unpriced_calls for each in attempts))
     is_partial = bool(attempts) and attempts[0].number > 1  # A record keeps only its latest attempts.
@@ -145,7 +148,7 @@ def retraction_text(retraction: Retraction) -> str:
     return f"retracted, because the work was interrupted or redone: {values}"
 
 
-def _attempt_text(attempt: records.TaskAttempt, details: str) -> str:
+def _attempt_text(attempt: records.AttemptInfo, details: str) -> str:
     took = age(attempt.started_unix_ms, attempt.finished_unix_ms or now_unix_ms())
     outcome = f"{word(attempt.outcome)} after" if attempt.outcome else "running for"
     heading = f"attempt {attempt.number} on {attempt.instance_id}: {outcome} {took}"
@@ -278,7 +281,7 @@ def pool_text(pool: PoolSummary) -> str:
     return join_sections(pools_table([pool]), table(columns, rows) if rows else empty)
 
 
-def _expiry(task: records.Task) -> str:
+def _expiry(task: records.TaskInfo) -> str:
     if task.has_deadline:
         return local_time(task.expires_unix_ms)
     if task.expires_unix_ms >= NEVER_MS:

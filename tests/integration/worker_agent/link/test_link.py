@@ -9,7 +9,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from coordinator.api.v1.state_pb2 import Item
-from coordinator.api.v1.task_pb2 import GetTaskRequest, GetTaskResponse, Task
+from coordinator.api.v1.task_pb2 import GetTaskRequest, GetTaskResponse, TaskInfo
 from coordinator.api.v1.task_pb2_grpc import TaskServiceServicer, add_TaskServiceServicer_to_server
 from coordinator.common.config.addresses import split_address
 from coordinator.common.model.errors import (
@@ -49,7 +49,7 @@ class Service(TaskServiceServicer):
                 await asyncio.Event().wait()
             finally:
                 self.cancelled.set()
-        return GetTaskResponse(task=Task(id=request.id))
+        return GetTaskResponse(task=TaskInfo(id=request.id))
 
     async def FollowTasks(self, requests: Any, context: Any) -> None:  # type: ignore[override]
         while True:

@@ -83,7 +83,7 @@ def say(chats: Chats, word: str, thread: str) -> Any:
     return chats.cluster.client().threads.post("chat", f"say:{word}", user="ann", thread=thread)
 
 
-def tasks(chats: Chats, name: str) -> list[records.Task]:
+def tasks(chats: Chats, name: str) -> list[records.TaskInfo]:
     """Return the user's tasks with a name, newest first. Each waking period of the program is a task too."""
     return list(chats.cluster.client().tasks.list(name=name, user="ann").tasks)
 

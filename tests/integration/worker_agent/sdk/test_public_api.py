@@ -74,7 +74,7 @@ def test_the_client_neither_takes_nor_returns_protobuf() -> None:
         if dataclasses.is_dataclass(kind := get_origin(hint) or hint) and kind not in seen:
             seen.add(kind)
             pending += [(where, each) for each in get_type_hints(kind).values()]
-    assert coordinator.client.records.TaskAttempt in seen
+    assert coordinator.client.records.AttemptInfo in seen
     # At run time, a protobuf enum is a plain int.
     assert not [each for each in functions(client_api()) if "_pb2" in str(each.__annotations__)]
 

@@ -14,7 +14,7 @@ import aio_pika
 import pytest
 from redis import Redis
 
-from coordinator.api.records import Task
+from coordinator.api.records import TaskInfo
 from coordinator.client import ClusterClient, QuotaExceeded, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
@@ -95,7 +95,7 @@ class Source:
         else:
             asyncio.run(delete())
 
-    def tasks(self, user: str, count: int) -> list[Task]:
+    def tasks(self, user: str, count: int) -> list[TaskInfo]:
         """Wait until a user has at least this many tasks."""
         wait_until(lambda: len(self.client.tasks.list(user=user, limit=1_000).tasks) >= count, f"{count} tasks")
         return list(self.client.tasks.list(user=user, limit=1_000).tasks)

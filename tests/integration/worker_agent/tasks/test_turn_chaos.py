@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.records import Task
+from coordinator.api.records import TaskInfo
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.client import TaskHandle
@@ -42,7 +42,7 @@ class Workload:
         self.journal.touch()
         self.stopping = threading.Event()
         self._histories: defaultdict[str, list[str]] = defaultdict(list)
-        self._finished: dict[str, Task] = {}
+        self._finished: dict[str, TaskInfo] = {}
         """The first final record seen for each message."""
 
     def submit(self, user: str, priority: str, gate: str = "") -> TaskHandle:

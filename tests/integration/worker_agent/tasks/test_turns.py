@@ -17,7 +17,7 @@ import psutil
 import pytest
 from click.testing import CliRunner
 
-from coordinator.api.records import Task
+from coordinator.api.records import TaskInfo
 from coordinator.cli.main import cli, run
 from coordinator.client import (
     ClusterClient,
@@ -414,7 +414,7 @@ def test_appends_apply_once_across_a_split_and_a_failover(
     assert sorted(history(client, "appender")) == sorted(messages * 2)
 
 
-def is_suspended(task: Task) -> bool:
+def is_suspended(task: TaskInfo) -> bool:
     return task.state == "waiting" and bool(task.wait)
 
 

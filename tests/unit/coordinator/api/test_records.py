@@ -44,8 +44,8 @@ def test_every_record_keeps_every_field() -> None:
 
 def test_absent_differs_from_empty() -> None:
     """That holds for nested records and optional numbers, also in a copy."""
-    message = task_pb2.Task(wait=task_pb2.WakeCondition())
-    task = pickle.loads(pickle.dumps(replace(from_proto(records.Task, message))))
+    message = task_pb2.TaskInfo(wait=task_pb2.WaitInfo())
+    task = pickle.loads(pickle.dumps(replace(from_proto(records.TaskInfo, message))))
     assert (bool(task.wait), bool(task.pipeline)) == (True, False)
     job = from_proto(records.CronJobView, to_proto(records.CronJobView(lateness_ms=0)))
     assert (job.lateness_ms, job.starved_since_unix_ms) == (0, None)
@@ -55,10 +55,10 @@ def test_absent_differs_from_empty() -> None:
 def test_enums_are_the_words_that_callers_pass() -> None:
     """A value from a newer cluster survives as its number."""
     unknown = task_pb2.TaskState.ValueType(99)
-    message = task_pb2.Task(priority=catalog_pb2.TASK_PRIORITY_P0, state=unknown)
-    task = from_proto(records.Task, message)
-    assert repr(task) == "Task(priority='P0', state='99')"
-    assert asdict(task)["priority_max"] == ""
+    message = task_pb2.TaskInfo(priority=catalog_pb2.TASK_PRIORITY_P0, state=unknown)
+    task = from_proto(records.TaskInfo, message)
+    assert repr(task) == "TaskInfo(priority='P0', state='99')"
+    assert asdict(records.TaskInfo())["priority"] == ""
     assert to_proto(task) == message
 
 

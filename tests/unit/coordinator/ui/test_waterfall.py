@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.api.records import Task, TaskAttempt
+from coordinator.api.records import AttemptInfo, TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.usage import Usage
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
@@ -24,12 +24,12 @@ def row(kind: str, name: str, attempt: int = 1, start_ms: int = 1, end_ms: int =
     return found
 
 
-def suspended_task() -> tuple[Task, list[Row]]:
+def suspended_task() -> tuple[TaskInfo, list[Row]]:
     attempts = [
-        TaskAttempt(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100, outcome="suspended")
+        AttemptInfo(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100, outcome="suspended")
         for number, start_ms in ((1, 100), (2, 900))
     ]
-    return Task(state="waiting", submitted_unix_ms=50, attempts=attempts), [
+    return TaskInfo(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
         row("wait", "ctx.wait_for yes", 1, 150, key='["/w.1"]'),
         row("wake", "ctx.wait_for yes", 2, 150, 910, key='["/w.1e", ["yes", "id"]]', value="true"),
@@ -39,7 +39,7 @@ def suspended_task() -> tuple[Task, list[Row]]:
 
 def test_waits_and_children_span_attempts() -> None:
     task, steps = suspended_task()
-    child = Task(state="failed", finished_unix_ms=9_000)
+    child = TaskInfo(state="failed", finished_unix_ms=9_000)
     rows = arrange(task, steps, {"kid": child}, is_first=True, is_last=True)
     assert [(each.name, each.start_ms, each.end_ms, each.state or each.note) for each in rows] == [
         ("Queued", 50, 100, ""),

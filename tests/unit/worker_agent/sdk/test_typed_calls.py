@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pydantic
 import pytest
 
-from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, SubmitOutcome, Task
+from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, SubmitOutcome, TaskInfo
 from coordinator.client import (
     AsyncClusterClient,
     ClusterClient,
@@ -88,7 +88,7 @@ def router(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     router = AsyncMock(blobs=Mock())
     router.submit.return_value = SubmitOutcome(id="a")
     router.submit_many.return_value = [InvalidRequest("full"), SubmitOutcome(id="a")]
-    router.wait.return_value = Task(state=TASK_STATE_SUCCEEDED, result='{"day": "2030-01-02", "ticket": "/w=="}')
+    router.wait.return_value = TaskInfo(state=TASK_STATE_SUCCEEDED, result='{"day": "2030-01-02", "ticket": "/w=="}')
     monkeypatch.setattr("coordinator.features.tasks.router.TaskRouter", lambda *_: router)
     return router
 

@@ -186,7 +186,7 @@ class Exchange:
             submission.arguments = await store_value(blobs, arguments, PAYLOAD_INLINE_BYTES_MAX)
             return (await self._router.submit(submission)).id
 
-    async def _answer(self, task: task_pb2.Task, answers: Mapping[str, object]) -> None:
+    async def _answer(self, task: task_pb2.TaskInfo, answers: Mapping[str, object]) -> None:
         """Send the answers to the questions that are still open. A late one must not answer the next wait."""
         asked = [each for each in task.questions if each.id in answers]
         signals = [messages.answer(each, types.ElicitResult.model_validate(answers[each.id])) for each in asked]
@@ -251,7 +251,7 @@ class Exchange:
         self._is_answered = True
         yield _event(self._result(result))
 
-    async def _outcome(self, task: task_pb2.Task) -> Json:
+    async def _outcome(self, task: task_pb2.TaskInfo) -> Json:
         """Return the tool's result for a task that has ended. A model reads it, so it never has an exception's text."""
         if task.state != task_pb2.TASK_STATE_SUCCEEDED:
             return messages.tool_error("{}: {}".format(*user_error(task)))

@@ -107,7 +107,7 @@ def tool_error(message: str) -> Json:
     return dump(types.CallToolResult(content=[types.TextContent(text=message)], is_error=True))
 
 
-def task_status(task: task_pb2.Task, may_ask: bool) -> Json:
+def task_status(task: task_pb2.TaskInfo, may_ask: bool) -> Json:
     """Describe a task, except for the `result` of a completed one."""
     code, message = user_error(task)
     status: Json = {"status": "completed"}

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskOutput
+from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo, TaskOutput
 from coordinator.client import LogLine, NotPrimary, Retraction, Step
 from coordinator.common.console.session import Session
 from coordinator.common.model.scope import Scope
@@ -37,8 +37,10 @@ class FakeRouter(TaskRouter):
 
     def __init__(self) -> None:
         super().__init__(Mock(), AsyncMock())
-        attempts = [task_pb2.TaskAttempt(number=number, started_unix_ms=1) for number in (1, 2)]
-        self.records = {"a": Task(id="a", state=task_pb2.TASK_STATE_RUNNING, attempts=attempts, submitted_unix_ms=1)}
+        attempts = [task_pb2.AttemptInfo(number=number, started_unix_ms=1) for number in (1, 2)]
+        self.records = {
+            "a": TaskInfo(id="a", state=task_pb2.TASK_STATE_RUNNING, attempts=attempts, submitted_unix_ms=1)
+        }
         self.logs: dict[tuple[str, str], list[JournalEntry]] = {}
         self.changes: list[Callable[[], None]] = []
         self.reads = 0
@@ -50,14 +52,14 @@ class FakeRouter(TaskRouter):
         log.append(entry)
 
     def forward(self) -> None:
-        self.records["a"].MergeFrom(Task(state=task_pb2.TASK_STATE_FORWARDED, next_task_id="b"))
-        position = task_pb2.PipelinePosition(stage=1)
-        self.records["b"] = Task(id="b", state=task_pb2.TASK_STATE_RUNNING, parent_id="a", pipeline=position)
+        self.records["a"].MergeFrom(TaskInfo(state=task_pb2.TASK_STATE_FORWARDED, next_task_id="b"))
+        position = task_pb2.StageInfo(stage=1)
+        self.records["b"] = TaskInfo(id="b", state=task_pb2.TASK_STATE_RUNNING, parent_id="a", pipeline=position)
 
-    async def _get_stage(self, task_id: str) -> Task:
+    async def _get_stage(self, task_id: str) -> TaskInfo:
         return copy(self.records[task_id])
 
-    async def get(self, task_id: str) -> Task:
+    async def get(self, task_id: str) -> TaskInfo:
         return self.records[task_id]
 
     cancel = get
@@ -182,7 +184,7 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: 
 
 
 def test_following_a_result_reports_retractions(router: FakeRouter, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    task = Task(state=task_pb2.TASK_STATE_SUCCEEDED, result='"whole"')
+    task = TaskInfo(state=task_pb2.TASK_STATE_SUCCEEDED, result='"whole"')
 
     async def stream(task_id: str) -> AsyncIterator[task_pb2.StreamTaskResponse]:
         output = [TaskOutput(index=1, value='"half"'), TaskOutput(index=2, retracted=[1])]

@@ -7,10 +7,9 @@ from collections import Counter
 import pytest
 
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
-from coordinator.common.model.scope import Scope
+from coordinator.features.tasks import views
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner.output import Subscriber, TaskFollower
-from worker_agent.tasks.rpc.callers import Caller
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
 ERROR = f"ModelOutage: {FAULT}: cannot answer a secret prompt"
@@ -177,7 +176,7 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | No
             told += filter(None, [update.waiting_reason])
     assert told == [fleet.reason(task) for task in tasks]
     assert all("waits for a provider" in each and each.endswith(FAULT) for each in told)
-    redacted = Caller("token", "ann", Scope(user="ann")).redact(fleet.task(tasks[0])).waiting_reason
+    redacted = views.for_user(views.publish(fleet.task(tasks[0]))).waiting_reason
     assert redacted == "it waits for a provider, and is retried for up to an hour"
 
 

@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import Task, TaskSubmission
+from coordinator.api.v1.task_pb2 import TaskInfo, TaskSubmission
 from coordinator.common.model.errors import Forbidden, TaskNotFound
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.model import new_task_id
+from coordinator.features.tasks.views import publish
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
 from worker_agent.tasks.rpc.callers import Caller
@@ -34,10 +35,10 @@ def test_a_wait_reason_does_not_count_other_users_tasks(fleet: Fleet) -> None:
     caller = Caller("token", "web", Scope("ann"))
     fleet.attach()
     fleet.submit(user="bob")
-    task = fleet.task(fleet.submit(user="ann"))
+    task = publish(fleet.task(fleet.submit(user="ann")))
     assert "other tasks queued" in task.waiting_reason
     assert caller.redact(task).waiting_reason == f"no free slot in pool {POOL}"
-    assert caller.redact(Task(waiting_reason="it awaits the result of task x")).waiting_reason.endswith("result")
+    assert caller.redact(TaskInfo(waiting_reason="it awaits the result of task x")).waiting_reason.endswith("result")
 
 
 @pytest.mark.parametrize("fields", [{"is_committed": True}, {"schedule": "beat"}, {"caller_id": "a"}, {"id": "a"}])

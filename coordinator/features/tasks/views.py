@@ -1,0 +1,194 @@
+"""Decide what callers see of a task. Pure.
+
+An owner stores a `Task`, and callers get a `TaskInfo`. Each function here names the fields that it copies, so a new
+stored field is private until it is added to `publish`. A new public field is hidden from lists and from users' tokens
+until it is added to `for_list` and `for_user`.
+"""
+
+from __future__ import annotations
+
+import re
+
+from coordinator.api.v1.task_pb2 import Task, TaskInfo
+from coordinator.features.tasks import model
+
+WAITS_LISTED = 5
+"""A list names this many of the signals and children that a task waits for, so that it fits into one message."""
+_ABOUT_OTHERS = re.compile(rf"(?s); other tasks queued at .*|(?<=it awaits the result) of task .*|{model.CAUSE}.*")
+
+
+def publish(task: Task) -> TaskInfo:
+    """Return everything that an operator or a service may see of a stored task."""
+    info = TaskInfo(
+        id=task.id,
+        name=task.name,
+        user=task.user,
+        pool=task.pool,
+        priority=task.priority,
+        state=task.state,
+        arguments=task.arguments,
+        result=task.result,
+        finish_reason=task.finish_reason,
+        error=task.error,
+        error_code=task.error_code,
+        failures=task.failures,
+        attempts_max=task.attempts_max,
+        cancel_requested=task.cancel_requested,
+        waiting_reason=task.waiting_reason,
+        questions=task.questions,
+        signals=task.signals,
+        last_signal_id=task.last_signal_id,
+        is_paused=task.pauses > 0,
+        outage_unix_ms=task.outage_unix_ms,
+        sequence=task.sequence,
+        submitted_unix_ms=task.submitted_unix_ms,
+        run_unix_ms=task.run_unix_ms,
+        started_unix_ms=task.started_unix_ms,
+        due_unix_ms=task.due_unix_ms,
+        expires_unix_ms=task.expires_unix_ms,
+        has_deadline=task.has_deadline,
+        finished_unix_ms=task.finished_unix_ms,
+        outputs=task.outputs,
+        tokens=task.tokens,
+        output_tokens=task.output_tokens,
+        parent_id=task.parent_id,
+        next_task_id=task.next_task_id,
+        taker_id=task.taker_id,
+        schedule=task.schedule,
+        thread=task.thread,
+        thread_position=task.thread_position,
+    )
+    if task.trace_context:
+        info.trace_context.update(task.trace_context)
+    for attempt in task.attempts:
+        info.attempts.add(
+            number=attempt.number,
+            instance_id=attempt.instance_id,
+            app_version=attempt.app_version,
+            started_unix_ms=attempt.started_unix_ms,
+            finished_unix_ms=attempt.finished_unix_ms,
+            outcome=attempt.outcome,
+            error=attempt.error,
+            is_over_quota=attempt.is_over_quota,
+            tokens=attempt.tokens,
+            output_tokens=attempt.output_tokens,
+            cost_usd=attempt.cost_usd,
+            unpriced_calls=attempt.unpriced_calls,
+        )
+    if task.HasField("wait"):
+        info.wait.until_unix_ms = task.wait.until_unix_ms
+        info.wait.signals.extend(task.wait.signals)
+        info.wait.children.extend(task.wait.children)
+    if task.HasField("pipeline"):
+        info.pipeline.definition.CopyFrom(task.pipeline.definition)
+        info.pipeline.stage = task.pipeline.stage
+    return info
+
+
+def for_list(task: TaskInfo) -> TaskInfo:
+    """Return what a list shows of a task. The reader role may list tasks, so it has no payloads or errors."""
+    summary = TaskInfo(
+        id=task.id,
+        name=task.name,
+        user=task.user,
+        pool=task.pool,
+        priority=task.priority,
+        state=task.state,
+        finish_reason=task.finish_reason,
+        error_code=task.error_code,
+        failures=task.failures,
+        attempts_max=task.attempts_max,
+        cancel_requested=task.cancel_requested,
+        waiting_reason=task.waiting_reason,
+        is_paused=task.is_paused,
+        outage_unix_ms=task.outage_unix_ms,
+        sequence=task.sequence,
+        submitted_unix_ms=task.submitted_unix_ms,
+        run_unix_ms=task.run_unix_ms,
+        started_unix_ms=task.started_unix_ms,
+        due_unix_ms=task.due_unix_ms,
+        expires_unix_ms=task.expires_unix_ms,
+        has_deadline=task.has_deadline,
+        finished_unix_ms=task.finished_unix_ms,
+        outputs=task.outputs,
+        tokens=task.tokens,
+        output_tokens=task.output_tokens,
+        parent_id=task.parent_id,
+        next_task_id=task.next_task_id,
+        taker_id=task.taker_id,
+        schedule=task.schedule,
+        thread=task.thread,
+        thread_position=task.thread_position,
+    )
+    for attempt in task.attempts:
+        summary.attempts.add(
+            number=attempt.number,
+            instance_id=attempt.instance_id,
+            app_version=attempt.app_version,
+            started_unix_ms=attempt.started_unix_ms,
+            finished_unix_ms=attempt.finished_unix_ms,
+            outcome=attempt.outcome,
+            is_over_quota=attempt.is_over_quota,
+            tokens=attempt.tokens,
+            output_tokens=attempt.output_tokens,
+            cost_usd=attempt.cost_usd,
+            unpriced_calls=attempt.unpriced_calls,
+        )
+    if task.HasField("wait"):
+        summary.wait.until_unix_ms = task.wait.until_unix_ms
+        summary.wait.signals.extend(task.wait.signals[:WAITS_LISTED])
+        summary.wait.children.extend(task.wait.children[:WAITS_LISTED])
+    if task.HasField("pipeline"):
+        summary.pipeline.CopyFrom(task.pipeline)
+    return summary
+
+
+def for_user(task: TaskInfo) -> TaskInfo:
+    """Return what a user's token may see of its task, which is what the gateway needs to answer that user.
+
+    It has no exception text, no signals of other senders, and nothing about other users' tasks.
+    """
+    shown = TaskInfo(
+        id=task.id,
+        name=task.name,
+        user=task.user,
+        pool=task.pool,
+        priority=task.priority,
+        state=task.state,
+        arguments=task.arguments,
+        result=task.result,
+        finish_reason=task.finish_reason,
+        error_code=task.error_code,
+        questions=task.questions,
+        sequence=task.sequence,
+        submitted_unix_ms=task.submitted_unix_ms,
+        started_unix_ms=task.started_unix_ms,
+        finished_unix_ms=task.finished_unix_ms,
+        outputs=task.outputs,
+        tokens=task.tokens,
+        output_tokens=task.output_tokens,
+        parent_id=task.parent_id,
+        next_task_id=task.next_task_id,
+        taker_id=task.taker_id,
+        thread=task.thread,
+    )
+    if task.error:
+        shown.error_code, shown.error = model.user_error(task)
+    if task.waiting_reason:
+        shown.waiting_reason = _ABOUT_OTHERS.sub("", task.waiting_reason)
+    if task.trace_context:
+        shown.trace_context.update(task.trace_context)
+    for attempt in task.attempts:
+        shown.attempts.add(
+            number=attempt.number,
+            instance_id=attempt.instance_id,
+            app_version=attempt.app_version,
+            started_unix_ms=attempt.started_unix_ms,
+            outcome=attempt.outcome,
+        )
+    if task.HasField("wait"):
+        shown.wait.until_unix_ms = task.wait.until_unix_ms
+        shown.wait.signals.extend(task.wait.signals)
+    if task.HasField("pipeline"):
+        shown.pipeline.stage = task.pipeline.stage
+    return shown
