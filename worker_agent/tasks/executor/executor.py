@@ -38,7 +38,8 @@ from worker_agent.runtime.cache.tuning import CacheTuning
 from worker_agent.runtime.channel import ChannelClosed
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.service import Sandboxes
-from worker_agent.tasks.executor.attempt import ExecutorAttempt, Services
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
+from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp
@@ -101,18 +102,17 @@ class Executor:
         self._offered: dict[str, list[str]] = {}
         """The task names of each pool. A pool that a reload has dropped has none."""
         self._services = Services(
-            self._holder,
-            clock,
-            self._supervisor,
-            cluster.task_router,
-            self.cache,
-            config.tasks,
-            self._quotas,
-            self.sandboxes,
-            self._residents,
-            self.recorded,
-            set(),
-            self._terminal,
+            holder=self._holder,
+            clock=clock,
+            supervisor=self._supervisor,
+            router=cluster.task_router,
+            cache=self.cache,
+            settings=config.tasks,
+            quotas=self._quotas,
+            sandboxes=self.sandboxes,
+            residents=self._residents,
+            recorded=self.recorded,
+            terminal=self._terminal,
         )
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registered = catalog_pb2.RegisterAppRequest()
@@ -456,7 +456,7 @@ class Executor:
             self._holder.offer(offer, 0 if self.is_draining else status.slots, self._quotas.spare_slots)
         # An unhealthy instance gets no turns, so its residents must move.
         for attempt in self._attempts.values() if self.is_draining or self._health[0] == "unhealthy" else ():
-            if self.is_draining or attempt.reservation:
+            if self.is_draining or attempt.resident:
                 attempt.leave()
         self._streams.on_change()
 

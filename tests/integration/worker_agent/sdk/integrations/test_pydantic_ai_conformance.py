@@ -14,7 +14,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptWrite
 from tests.support.drivers.turn import journal
 from worker_agent import App, Context
 from worker_agent.integrations.pydantic_ai import Durability
-from worker_agent.tasks.executor.attempt import PATIENCE_S
+from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.testing import AppTester
 from worker_agent.testing.attempt import MemoryAttempt
 

@@ -1,0 +1,348 @@
+"""Run one attempt of a task: find it a process, call its handler, and send the result to the task's owner.
+
+Invariants:
+
+1. An attempt has one result. It is the handler's, unless the attempt was stopped while the handler ran.
+2. The handler's changes are sent only with a successful result, in the same write.
+3. However the attempt ends, it frees its slot, its quotas and its programs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from msgspec import Struct
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, AttemptWrite
+from coordinator.api.v1.journal_pb2 import Interruption
+from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall, TaskCancelled
+from coordinator.features.tasks.history import FAILED_OUTCOMES
+from worker_agent.handler.commands import AnnounceMessage
+from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.runtime.channel import ChannelClosed
+from worker_agent.runtime.requests import Changes, Response, RuntimeRequest
+from worker_agent.tasks.executor.attempt.log import AttemptLog
+from worker_agent.tasks.executor.attempt.messages import (
+    invocation_of,
+    result_of_error,
+    result_of_handler,
+    with_model_usage,
+)
+from worker_agent.tasks.executor.attempt.reporter import Reporter
+from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
+from worker_agent.tasks.executor.attempt.server import RequestServer
+from worker_agent.tasks.executor.attempt.state import AttemptState, Services
+from worker_agent.tasks.executor.attempt.waits import AttemptWaits
+from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
+from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.usage import AttemptUsage
+from worker_agent.tasks.executor.waiting import TimeLimit
+
+Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
+RELEASE_DELAY_S = 1.0
+"""Delay before a task is tried again after this instance could not start it."""
+
+_log = logging.getLogger(__name__)
+
+
+class Ending(Struct, frozen=True):
+    """How an attempt has ended."""
+
+    result: AttemptResult
+    changes: Changes | None = None
+    """What to commit, if it has succeeded."""
+
+
+class ExecutorAttempt:
+    """Runs an assignment. `task` ends once the owner has the result, or has revoked the attempt."""
+
+    def __init__(self, held: Held, services: Services) -> None:
+        assignment = held.assignment
+        state = AttemptState(held)
+        self.user = assignment.user
+        self._assignment = assignment
+        self._state = state
+        self._services = services
+        self._clock = services.clock
+        self._interruption: Interruption | None = None
+        self._is_cancellable = False
+        """Whether a stop cancels `task`. It must not before the task has begun, or while it sends the result."""
+        self._timeout_checks: set[asyncio.Task[None]] = set()
+
+        self.link = OwnerLink(
+            services.holder, held, services.clock, on_notice=self._on_notice, on_revoked=self._on_revoked
+        )
+        self._reporter = Reporter(state, services)
+        self._log = AttemptLog(state, services, self.link)
+        self._limit = TimeLimit(assignment, services.clock, self._on_time_limit)
+        self._quotas = AttemptQuotas(
+            services.quotas, assignment, grant=lambda: state.grant, on_call=self._log.add_record
+        )
+        usage = AttemptUsage(
+            user=assignment.user,
+            rates=services.quotas.rates,
+            recorded=services.recorded,
+            clock=services.clock,
+            grant=lambda: state.grant,
+            log=lambda text: self.write_log(self._clock.wall_ms(), text),
+            on_delay=self._on_throttled,
+        )
+        self._waits = AttemptWaits(
+            state, services, link=self.link, quotas=self._quotas, limit=self._limit, reporter=self._reporter
+        )
+        self.waiter = self._waits.waiter
+        self.resident: ResidentAttempt | None = None
+        if assignment.resident_memory_mb:
+            self.resident = ResidentAttempt(
+                state,
+                services,
+                link=self.link,
+                log=self._log,
+                quotas=self._quotas,
+                usage=usage,
+                reporter=self._reporter,
+                waits=self._waits,
+            )
+        self._server = RequestServer(
+            state,
+            services,
+            link=self.link,
+            log=self._log,
+            quotas=self._quotas,
+            usage=usage,
+            limit=self._limit,
+            reporter=self._reporter,
+            waits=self._waits,
+            resident=self.resident,
+            stop=self._stop_with,
+        )
+
+        if assignment.HasField("notice"):
+            self._on_notice(assignment.notice)
+        self.task = asyncio.create_task(self._run())
+
+    # What its process calls. See `RunningAttempt`.
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the attempt holds no slot."""
+        return self._waits.is_waiting
+
+    def serve_at_once(self, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        """Start to serve a request that needs no asyncio task, or return None."""
+        return self._server.serve_at_once(request)
+
+    async def serve(self, request: RuntimeRequest) -> Response:
+        """Serve a request of the handler."""
+        return await self._server.serve(request)
+
+    def note_start(self, started_s: float, *, is_running: bool) -> None:
+        """Record when the handler was called."""
+        self._reporter.note_start(started_s, is_running=is_running)
+
+    def write_log(self, unix_ms: int, text: str) -> None:
+        """Add a line to the task's log."""
+        self._log.write(unix_ms, text)
+        self._reporter.note_progress()
+
+    # From the start to the result
+
+    async def _run(self) -> None:
+        try:
+            ending = await self._run_to_end()
+            self._cancel_calls()
+            self._complete_record(ending.result)
+            self._state.has_ended = True
+            if self._state.held.is_current:  # The owner would refuse the result of a revoked attempt.
+                await self._send_result(ending)
+        finally:
+            self._state.has_ended = True
+            self._waits.close()
+            if self.resident:
+                self.resident.release_memory()
+
+    async def _run_to_end(self) -> Ending:
+        """Run the handler, and turn a stop or an error into a result."""
+        state = self._state
+        try:
+            if state.stopped:  # For example, the assignment came with a cancellation.
+                return Ending(state.stopped)
+            self._is_cancellable = True
+            try:
+                process = await self._acquire_process()
+            except (QuotaTooSmall, QuotaExceeded):
+                raise
+            except CoordinatorError as error:  # This instance is at fault, so the task loses no attempt.
+                outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
+                return Ending(AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S))
+            return await self._call_handler(process)
+        except asyncio.CancelledError:
+            if state.stopped is None:  # The executor is closing.
+                raise
+            return Ending(state.stopped)
+        except Exception as error:
+            if not isinstance(error, CoordinatorError):
+                _log.exception("task %s: internal error", self._assignment.task_id)
+            return Ending(result_of_error(error))
+        finally:
+            self._is_cancellable = False
+            self._quotas.close()
+
+    async def _acquire_process(self) -> HandlerProcess:
+        """Wait for the attempt's quotas or memory, and return the process in which to run it."""
+        assignment = self._assignment
+        if self.resident:
+            await self.resident.admit()
+        else:
+            await self._quotas.allocate()
+
+        # A turn for a resident runs in the process that has the connection to that resident.
+        awaited = self._services.residents.reservations.get(assignment.resident_attempt_id)
+        if awaited:
+            awaited.expected.add(self.task)
+            self.task.add_done_callback(awaited.expected.discard)
+            if awaited.process and not awaited.process.retired.is_set():
+                return awaited.process
+        if assignment.isolate:
+            return await self._services.supervisor.pick_isolated(self.user)
+        return await self._services.supervisor.pick(assignment.pool)
+
+    async def _call_handler(self, process: HandlerProcess) -> Ending:
+        state = self._state
+        self._limit.start()
+        state.process = process
+        if state.reservation:
+            state.reservation.process = process
+        if self._interruption:  # It came early. Deliver it just after `process.run` has started the handler.
+            asyncio.get_running_loop().call_soon(self._interrupt, self._interruption)
+        try:
+            handled, changes = await process.run(self, invocation_of(self._assignment))
+        except ChannelClosed:
+            return Ending(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason))
+        finally:
+            self._limit.close()
+            if state.sandbox:
+                state.sandbox.end()
+        result = result_of_handler(handled, has_late_child=self.link.has_late_child)
+        has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        return Ending(result, changes if has_succeeded else None)
+
+    def _complete_record(self, result: AttemptResult) -> None:
+        """Add what is known only at the end to the log, the result and the report."""
+        self._log.lines.close()
+        if result.outcome in FAILED_OUTCOMES:
+            inputs = self._server.inputs.encode()
+            if inputs:
+                self._log.add_record(task_pb2.JournalEntry(kind="inputs", value=inputs))
+        if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.waiter.condition:
+            result.wait.CopyFrom(self.waiter.condition)
+        self._reporter.send()
+
+    async def _send_result(self, ending: Ending) -> None:
+        result = ending.result
+        if result.error:
+            outcome = task_pb2.AttemptOutcome.Name(result.outcome).removeprefix("ATTEMPT_OUTCOME_")
+            self._log.show_end(outcome.lower(), result.error)
+        write = self.link.commit_write(ending.changes) if ending.changes else AttemptWrite()
+        write.result.CopyFrom(result)
+        with suppress(TaskCancelled):  # It was revoked meanwhile, and the owner has decided without it.
+            number = self.link.write(with_model_usage(write, self._quotas))
+            await self.link.until_stored(number)
+
+    # Ending early
+
+    def stop(self, outcome: Outcome, reason: str) -> None:
+        """Stop the handler and report this outcome, unless it has already ended."""
+        self._stop_with(AttemptResult(outcome=outcome, error=reason))
+
+    def leave(self) -> None:
+        """Start no new step, and suspend instead of waiting in memory. The task is released once its steps finish."""
+        self.waiter.leave()
+        if not self.resident:
+            return
+        process = self._state.process
+        if process and process.is_disconnected:  # A crash must count as one, and not as an orderly stop.
+            return
+        if self.resident.has_started:
+            self.resident.ask_to_leave()
+        else:
+            self.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "its start was called off")
+
+    def _stop_with(self, result: AttemptResult) -> None:
+        state = self._state
+        if state.stopped is not None:
+            return
+        state.stopped = result
+        if self._is_cancellable:
+            self.task.cancel()
+        self._cancel_calls()
+        if state.sandbox:  # A thread of the handler may be waiting for a program.
+            state.sandbox.end()
+
+    def _cancel_calls(self) -> None:
+        self._server.cancel_all()
+        for check in self._timeout_checks:
+            check.cancel()
+
+    def _on_notice(self, notice: AttemptNotice) -> None:
+        if notice.grant:
+            self._state.grant = notice.grant
+        if notice.signals or notice.must_yield:
+            self.waiter.notify(notice)
+        if notice.must_leave:
+            self.leave()
+        if notice.is_cancelled:
+            self.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")
+        if notice.HasField("interruption"):
+            self._interrupt(notice.interruption)
+
+    def _on_revoked(self, reason: str) -> None:
+        self.stop(task_pb2.ATTEMPT_OUTCOME_LOST, reason)
+        self._log.show_end("ended", reason)
+
+    def _interrupt(self, cause: Interruption) -> None:
+        """Tell the handler about a newer message, once it runs. It answers with `StopForMessage`, or continues."""
+        self._interruption = cause
+        if self._state.process is None:
+            return
+        announcement = AnnounceMessage(
+            task_id=self._assignment.task_id,
+            attempt=self._assignment.attempt,
+            message_id=cause.message_id,
+            may_take=cause.may_take,
+        )
+        self._state.process.call(announcement).cancel()  # The call is sent; only its empty reply is not awaited.
+
+    # The time limit
+
+    def _on_throttled(self, delay_s: float) -> None:
+        """Count the time spent throttled neither towards the timeout nor as a hang."""
+        self._limit.extend(delay_s)
+        self._reporter.note_progress()
+
+    def _on_time_limit(self) -> None:
+        check = asyncio.create_task(self._stop_unless_steps_have_time())
+        self._timeout_checks.add(check)
+        check.add_done_callback(self._timeout_checks.discard)
+
+    async def _stop_unless_steps_have_time(self) -> None:
+        """End the attempt, unless a running step has a longer timeout of its own. No step outlasts the deadline."""
+        assignment = self._assignment
+        process = self._state.process
+        is_at_deadline = 0 < assignment.deadline_unix_ms <= self._clock.wall_ms() + DEADLINE_SLACK_MS
+        stuck_step = ""
+        if process and not is_at_deadline:
+            left_s, stuck_step = await process.out_of_time(self)
+            if left_s:
+                self._limit.update(is_idle=self.waiter.is_idle, renews=True, extra_s=left_s)
+                return
+        reason = f"timed out after {assignment.timeout_s:g} s"
+        if stuck_step:
+            reason += f" in step {stuck_step!r}, which is not started again; give the step a timeout_s or retries"
+        outcome = task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
+        self._stop_with(AttemptResult(outcome=outcome, error=reason, is_final=bool(stuck_step)))

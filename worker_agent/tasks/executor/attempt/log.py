@@ -1,0 +1,53 @@
+"""The entries that an attempt adds to its task's journal for people to read: log lines, model calls and inputs.
+
+Invariant: these entries never fail a task. What does not fit is dropped.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.task_pb2 import JournalEntry
+from worker_agent.tasks.executor.attempt.state import AttemptState, Services
+from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.log_limit import LineLimiter
+
+RESIDENT_LOG_BYTES_MAX = 16 << 20
+"""Once a resident's task has logged this much, only its last lines are added, up to as much again. A larger journal
+would use up tasks.user_bytes_max, and its user's turns would be refused."""
+
+
+class AttemptLog:
+    """Writes to the journal, and to the terminal of `clusterctl dev` if there is one."""
+
+    def __init__(self, state: AttemptState, services: Services, link: OwnerLink) -> None:
+        self._state = state
+        self._terminal = services.terminal
+        self._history_bytes_max = services.settings.history_bytes_max
+        self._link = link
+        self.lines = LineLimiter(self._store_line)
+
+    def write(self, unix_ms: int, text: str) -> None:
+        """Add a line."""
+        self.lines.write(unix_ms, text)
+        if self._terminal:
+            self._terminal.show(self._state.assignment, text)
+
+    def add_record(self, entry: JournalEntry) -> None:
+        """Record a model call or the attempt's inputs, unless the journal is half full. The steps need the rest."""
+        bytes_max = self._history_bytes_max // 2
+        if self._state.reservation:
+            bytes_max = min(bytes_max, RESIDENT_LOG_BYTES_MAX // 2)  # The rest is for its log.
+        if not self._state.has_ended and self._link.log_bytes + entry.ByteSize() <= bytes_max:
+            self._link.note(entry)
+
+    def show_end(self, how: str, reason: str) -> None:
+        """Show in the terminal why the attempt has ended. `how` is a word such as "failed"."""
+        if self._terminal:
+            assignment = self._state.assignment
+            self._terminal.show(assignment, f"task {assignment.task_id}, attempt {assignment.attempt} {how}: {reason}")
+
+    def _store_line(self, unix_ms: int, text: str) -> None:
+        if self._state.has_ended:
+            return
+        if self._state.reservation and self._link.log_bytes > 2 * RESIDENT_LOG_BYTES_MAX:
+            return
+        self._link.note(JournalEntry(kind="line", value=text, started_unix_ms=unix_ms))

@@ -1,0 +1,83 @@
+"""Translate between the owner's messages about an attempt and the handler process's. Pure."""
+
+from __future__ import annotations
+
+from msgspec.structs import asdict
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAssignment
+from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
+from coordinator.features.tasks import model
+from worker_agent.errors import user_facing
+from worker_agent.handler.commands import HandlerResult
+from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.quotas.instance import InstanceFull
+from worker_agent.runtime.requests import Invocation
+
+PATIENCE_S = 3.0
+"""See `Invocation.patience_s`."""
+_LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
+"""How a handler's error begins if a late child may have caused it."""
+
+
+def invocation_of(assignment: TaskAssignment) -> Invocation:
+    """Return what a handler process needs of an assignment."""
+    has_journal = assignment.steps + assignment.outputs > 0
+    return Invocation(
+        task_id=assignment.task_id,
+        attempt=assignment.attempt,
+        name=assignment.name,
+        user=assignment.user,
+        arguments=assignment.arguments,
+        idempotency_key=f"{assignment.task_id}.{assignment.submitted_unix_ms}",
+        trace_context=dict(assignment.trace_context) if assignment.trace_context else {},
+        may_resume=has_journal and not assignment.resident_memory_mb,  # A resident starts from its checkpoint.
+        restarts=assignment.restarts,
+        user_key=assignment.user_key.hex(),
+        is_shared=not assignment.isolate,
+        task_class=model.CLASSES[assignment.priority].name,
+        patience_s=PATIENCE_S,
+        was_paused=assignment.pauses > 0,
+        thread=assignment.thread,
+        thread_position=assignment.thread_position,
+    )
+
+
+def result_of_handler(handled: HandlerResult, *, has_late_child: bool) -> AttemptResult:
+    """Return the result of an attempt whose handler has returned or raised."""
+    fields = asdict(handled)
+    del fields["started_s"]  # It belongs in the report.
+    result = AttemptResult(**fields)
+    result.is_child_late = has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
+    return result
+
+
+def result_of_error(error: Exception) -> AttemptResult:
+    """Return the result of an attempt that the executor could not start or continue."""
+    if isinstance(error, InvalidRequest | Refused):
+        code, _ = user_facing(error) or ("", "")
+        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error), error_code=code)
+    if isinstance(error, QuotaExceeded):
+        return _throttled(error)
+    return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=f"{type(error).__name__}: {error}")
+
+
+def _throttled(error: QuotaExceeded) -> AttemptResult:
+    """Return the result of an attempt that must wait for a quota."""
+    result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=f"Throttled: {error}")
+    if isinstance(error, InstanceFull):  # Another instance may take the task at once.
+        result.throttle = dispatch_pb2.THROTTLE_SCOPE_INSTANCE
+    else:
+        result.throttle = dispatch_pb2.THROTTLE_SCOPE_USER
+        result.retry_after_s = error.retry_after_s
+    return result
+
+
+def with_model_usage(write: AttemptWrite, quotas: AttemptQuotas) -> AttemptWrite:
+    """Add what the attempt's model calls have used so far to a write, and return it."""
+    if quotas.tokens_charged or quotas.unpriced_calls or quotas.cost_usd:
+        write.usage.tokens = quotas.tokens_charged
+        write.usage.output_tokens = quotas.output_tokens
+        write.usage.cost_usd = quotas.cost_usd
+        write.usage.unpriced_calls = quotas.unpriced_calls
+    return write

@@ -1,0 +1,372 @@
+"""Serve the requests of one attempt's handler. runtime/requests.py says what each one means.
+
+Invariant: once an attempt has been stopped, its handler can cause nothing new. The requests in progress are cancelled
+and later ones raise TaskCancelled, except those that stop its programs or pay for a model call that it has made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, assert_never
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptRequest, AttemptResult
+from coordinator.common.model.errors import QuotaExceeded, Refused, TaskCancelled
+from coordinator.features.blobs.reference import split_reference
+from coordinator.features.tasks.router import task_result
+from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.runtime.channel import resolved
+from worker_agent.runtime.replay.inputs import InputRecorder
+from worker_agent.runtime.requests import (
+    Append,
+    BlobRequest,
+    CacheInvalidate,
+    CacheVersion,
+    CheckSubmission,
+    Commit,
+    ConfirmLease,
+    DropSignals,
+    FinishBlob,
+    ForgetReads,
+    FreezeSandbox,
+    Linger,
+    ListBlobs,
+    ListSchedules,
+    ListThreads,
+    Now,
+    OpenBlob,
+    ReadBlobPart,
+    ReadJournal,
+    ReadKeys,
+    ReadLog,
+    ReadSecret,
+    ReadState,
+    ReadThread,
+    ReportResident,
+    ReportUsage,
+    ReserveTokens,
+    Response,
+    Result,
+    RuntimeRequest,
+    SandboxRequest,
+    SendSignal,
+    SettleTokens,
+    StartSandbox,
+    StartStep,
+    StopForMessage,
+    StopSandbox,
+    Submit,
+    TakePending,
+    UseNetwork,
+    Wait,
+    WriteBlobPart,
+)
+from worker_agent.runtime.workspace.serving import AttemptSandbox
+from worker_agent.tasks.executor.attempt.log import AttemptLog
+from worker_agent.tasks.executor.attempt.messages import with_model_usage
+from worker_agent.tasks.executor.attempt.reporter import Reporter
+from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
+from worker_agent.tasks.executor.attempt.state import AttemptState, Services
+from worker_agent.tasks.executor.attempt.waits import AttemptWaits
+from worker_agent.tasks.executor.blobs import AttemptBlobs, Stored
+from worker_agent.tasks.executor.link import OwnerLink
+from worker_agent.tasks.executor.usage import AttemptUsage
+from worker_agent.tasks.executor.waiting import TimeLimit
+
+BYTES_PER_BASE64_CHAR = 3 / 4
+
+
+class RequestServer:
+    """Answers one handler. `stop` ends the attempt with a result."""
+
+    def __init__(
+        self,
+        state: AttemptState,
+        services: Services,
+        *,
+        link: OwnerLink,
+        log: AttemptLog,
+        quotas: AttemptQuotas,
+        usage: AttemptUsage,
+        limit: TimeLimit,
+        reporter: Reporter,
+        waits: AttemptWaits,
+        resident: ResidentAttempt | None,
+        stop: Callable[[AttemptResult], None],
+    ) -> None:
+        self._state = state
+        self._services = services
+        self._clock = services.clock
+        self._link = link
+        self._log = log
+        self._quotas = quotas
+        self._usage = usage
+        self._limit = limit
+        self._reporter = reporter
+        self._waits = waits
+        self._waiter = waits.waiter
+        self._resident = resident
+        self._stop = stop
+        self._may_be_full = state.assignment.may_be_full
+        """Whether the user's state may have no room for a commit. See `_check_room`."""
+        self._in_progress: set[asyncio.Future[Any]] = set()
+        self.inputs = InputRecorder()
+        """What the handler has read. It is stored if the attempt fails, so that the failure can be reproduced."""
+
+    def cancel_all(self) -> None:
+        """Cancel the requests in progress."""
+        for call in self._in_progress:
+            call.cancel()
+
+    def serve_at_once(self, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        """Serve the frequent requests `Append` and `StartStep` without an asyncio task. None leaves it to `serve`."""
+        if self._state.stopped is not None or self._state.has_ended:
+            return None
+        if isinstance(request, Append):
+            self._reporter.note_progress()
+            self.inputs.observe(request, None)
+            return self._append(request)
+        if isinstance(request, StartStep):
+            start_ms = self._step_start_ms()
+            if start_ms:
+                self._reporter.note_progress()
+                return resolved(start_ms)
+        return None
+
+    async def serve(self, request: RuntimeRequest) -> Response:
+        """Serve a request in the current asyncio task, which is cancelled if the attempt ends first."""
+        # This one is neither refused nor cancelled, because the handler must know that its programs have ended.
+        if isinstance(request, StopSandbox):
+            return await self._serve_sandbox(request)
+        stopped = self._state.stopped
+        if stopped is not None and not _is_charge(request):
+            raise TaskCancelled(stopped.error)
+        call = asyncio.current_task()
+        assert call is not None
+        self._in_progress.add(call)
+        self._reporter.note_progress()
+        try:
+            response = await self._route(request)
+            self.inputs.observe(request, response)
+            return response
+        finally:
+            self._in_progress.remove(call)
+
+    async def _route(self, request: RuntimeRequest) -> Response:
+        match request:
+            case ReadState(key):
+                value = await self._link.read_state(key, request.is_fresh)
+                return request.respond(await self._keep_blob(value))
+            case Append() | StartStep() | Commit() | Now():
+                return await self._serve_step(request)
+            case Wait() | Result() | Linger() | DropSignals():
+                return await self._serve_wait(request)
+            case ReserveTokens() | ReportUsage() | SettleTokens():
+                return await self._serve_model_call(request)
+            case ReadLog() | ReadKeys() | ReadJournal() | ForgetReads() | ListSchedules():
+                return await self._link.serve(request)
+            case Submit() | CheckSubmission() | SendSignal() | ReadThread() | ListThreads() | ReadSecret():
+                return await self._link.serve(request)
+            case TakePending() | StopForMessage():
+                return await self._serve_inbox(request)
+            case OpenBlob() | WriteBlobPart() | FinishBlob() | ReadBlobPart() | ListBlobs():
+                return await self._serve_blob(request)
+            case StartSandbox() | FreezeSandbox() | StopSandbox():
+                return await self._serve_sandbox(request)
+            case CacheVersion() | CacheInvalidate():
+                return await self._serve_cache(request)
+            case UseNetwork(size_bytes):
+                await self._usage.pay("network_mb", size_bytes / 1e6)
+                return request.respond(None)
+            case ReportResident(resident_state):
+                if self._resident:
+                    self._resident.set_state(resident_state)
+                return request.respond(self._clock.wall_ms())
+            case ConfirmLease():
+                return request.respond(await self._wait_until_exclusive())
+            case _:
+                assert_never(request)
+
+    # Steps and commits
+
+    async def _serve_step(self, request: Append | StartStep | Commit | Now) -> Response:
+        match request:
+            case Append():
+                return request.respond(await self._append(request))
+            case StartStep(frees_space):
+                if not frees_space:
+                    await self._check_room()
+                await self._link.confirm()
+                return request.respond(0 if self._waiter.must_leave else self._clock.wall_ms())
+            case Commit():
+                await self._commit(request)
+                return request.respond(None)
+            case Now():
+                return request.respond(self._clock.wall_ms() + 1)  # Rounded up, so that no wait is short.
+            case _:
+                assert_never(request)
+
+    def _append(self, request: Append) -> asyncio.Future[Any]:
+        """Return a future for the answer. It includes that of `StartStep`, which saves the next step a round trip."""
+        if request.is_progress:
+            self._limit.update(is_idle=self._waiter.is_idle, renews=True)
+        if request.is_lazy:
+            self._link.append(request)
+            return resolved(None)
+        stored = self._link.append(request, self._step_start_ms)
+        if stored is None:  # It is only output, which is stored behind.
+            return resolved(self._step_start_ms())
+        self._in_progress.add(stored)
+        stored.add_done_callback(self._in_progress.discard)
+        return stored
+
+    def _step_start_ms(self) -> int | None:
+        """Return the current time if a step may start without first asking the owner, or else None."""
+        if self._may_be_full or self._state.stopped is not None or self._waiter.must_leave:
+            return None
+        return self._clock.wall_ms() if self._link.is_confirmed else None
+
+    async def _check_room(self) -> None:
+        """End the attempt before another paid step if this handler's commits are refused for a full user state."""
+        if not self._may_be_full:
+            return
+        try:
+            await self._link.ask(AttemptRequest(checks_room=True))
+        except Refused as error:
+            self._stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error)))
+            raise TaskCancelled(str(error)) from None
+        self._may_be_full = False
+
+    async def _commit(self, request: Commit) -> None:
+        link = self._link
+        write = link.commit_write(request.changes, request.entries)
+        await link.until_stored(link.write(with_model_usage(write, self._quotas)))
+        # What follows a commit point is like a new turn, so a handler that loops for months exceeds no limit.
+        link.forget_reads(has_committed=True)
+        self._log.lines.renew()
+        self._limit.update(is_idle=False, renews=True)
+        self._waiter.note_commit()
+
+    # Waits and messages
+
+    async def _serve_wait(self, request: Wait | Result | Linger | DropSignals) -> Response:
+        match request:
+            case Wait():
+                stay_s = self._waits.stay_s(request)
+                if self._resident:
+                    self._resident.on_wait()
+                return request.respond(await self._waits.wait(request, stay_s))
+            case Result(task_id):
+                child = await self._waits.wait_for_child(task_id)
+                return request.respond((task_result(child), child.user))
+            case Linger():
+                await self._waits.linger()
+                return request.respond(None)
+            case DropSignals(ids):
+                dropped = self._waiter.drop_signals(ids)
+                if dropped:
+                    self._link.drop_signals(dropped)
+                return request.respond(None)
+            case _:
+                assert_never(request)
+
+    async def _serve_inbox(self, request: TakePending | StopForMessage) -> Response:
+        match request:
+            case TakePending():
+                taken = await self._link.take_pending(request)
+                return request.respond([(task_id, await self._keep_blob(arguments)) for task_id, arguments in taken])
+            case StopForMessage(message_id, steps_aside):
+                result = AttemptResult(
+                    outcome=task_pb2.ATTEMPT_OUTCOME_INTERRUPTED,
+                    error=f"interrupted by task {message_id}",
+                    steps_aside=steps_aside,
+                )
+                self._stop(result)
+                return request.respond(None)
+            case _:
+                assert_never(request)
+
+    # Model calls
+
+    async def _serve_model_call(self, request: ReserveTokens | ReportUsage | SettleTokens) -> Response:
+        match request:
+            case ReserveTokens():
+                if not request.frees_space and not request.is_sent:
+                    await self._check_room()
+                try:
+                    reservation_id = await self._quotas.reserve_tokens(request)
+                except QuotaExceeded as error:
+                    return request.respond(("", error.retry_after_s, str(error)))
+                return request.respond((reservation_id, 0, ""))
+            case ReportUsage(reservation_id, usage):
+                self._quotas.report(reservation_id, usage)
+                return request.respond(None)
+            case SettleTokens(reservation_id, usage, record):
+                self._quotas.settle_tokens(reservation_id, usage, record)
+                return request.respond(None)
+            case _:
+                assert_never(request)
+
+    # Blobs and caches
+
+    @cached_property
+    def _blobs(self) -> AttemptBlobs:
+        """Created on first use, because most attempts have no large values."""
+        state = self._state
+        router = self._services.router.on_behalf_of(lambda: task_pb2.TaskCredential(grant=state.grant))
+        return AttemptBlobs(router.blobs, state.assignment.task_id, state.assignment.user, holds=not self._resident)
+
+    async def _keep_blob(self, stored: Stored) -> Stored:
+        """Return a stored value unchanged. If it refers to a blob, keep that for the task's replays."""
+        if stored and split_reference(stored):
+            return await self._blobs.keep(stored)
+        return stored
+
+    async def _serve_blob(self, request: BlobRequest) -> Response:
+        response = await self._blobs.serve(request)
+        transferred = request.data if isinstance(request, WriteBlobPart) else response
+        if isinstance(transferred, str):  # Of the responses, only a part that was read is a string.
+            await self._usage.pay("disk_mb", len(transferred) * BYTES_PER_BASE64_CHAR / 1e6)
+        return response
+
+    async def _serve_cache(self, request: CacheVersion | CacheInvalidate) -> Response:
+        cache = self._services.cache
+        state = self._state
+        if isinstance(request, CacheVersion):
+            version = await cache.read(request.key, state.assignment, state.grant)
+            return request.respond((version, cache.tuning))
+        new_version = await cache.invalidate(request.key, state.assignment, state.grant)
+        return request.respond((new_version, cache.tuning))
+
+    # Programs
+
+    async def _serve_sandbox(self, request: SandboxRequest) -> Response:
+        state = self._state
+        if state.sandbox is None:
+            assert state.process, "only a running handler sends requests"
+            state.sandbox = AttemptSandbox(
+                sandboxes=self._services.sandboxes,
+                account=self._usage,
+                parent=state.process.temporary,
+                assignment=state.assignment,
+            )
+        return await state.sandbox.serve(request)
+
+    async def _wait_until_exclusive(self) -> float:
+        """Wait until no other copy of the resident can use the network, and return for how many seconds that holds."""
+        while True:
+            await self._link.confirm()
+            from_s, until_s = self._services.holder.exclusive_s(self._state.held)
+            now_s = self._clock.monotonic()
+            if from_s <= now_s:
+                return until_s - now_s
+            await asyncio.sleep(from_s - now_s)
+
+
+def _is_charge(request: RuntimeRequest) -> bool:
+    """Return whether a request accounts for a model call that has been sent."""
+    if isinstance(request, ReserveTokens):
+        return request.is_sent
+    return isinstance(request, ReportUsage | SettleTokens)

@@ -1,0 +1,62 @@
+"""What the parts of an attempt share: the instance's services, and how far the attempt has come.
+
+Invariant: an attempt only moves forward. Once `process`, `stopped` or `has_ended` is set, it keeps its value.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from coordinator.api.v1.dispatch_pb2 import AttemptResult
+from coordinator.common.model import Clock
+from coordinator.features.tasks.router import TaskRouter
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.runtime.workspace.serving import AttemptSandbox
+from worker_agent.sandbox.service import Sandboxes
+from worker_agent.tasks.executor.cache_versions import CacheVersions
+from worker_agent.tasks.executor.holder import Held, Holder
+from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.residents import MemoryReservation, Residents
+from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.tasks.executor.terminal import Terminal
+from worker_agent.telemetry.recorded import RecordedMetrics
+
+
+@dataclass(frozen=True, kw_only=True)
+class Services:
+    """What all attempts of an instance share."""
+
+    holder: Holder
+    clock: Clock
+    supervisor: Supervisor
+    router: TaskRouter
+    cache: CacheVersions
+    settings: TaskSettings
+    quotas: InstanceQuotas
+    sandboxes: Sandboxes
+    residents: Residents
+    recorded: RecordedMetrics
+    terminal: Terminal | None = None
+    idle_attempts: set[Held] = field(default_factory=set)
+    """The attempts that wait in memory. The more there are, the sooner the next one is suspended."""
+
+
+class AttemptState:
+    """The facts that several parts of one attempt read. `ExecutorAttempt` sets them, except where a field says so."""
+
+    def __init__(self, held: Held) -> None:
+        self.held = held
+        self.assignment = held.assignment
+        self.grant = held.assignment.grant
+        """The current signed grant, which the owner renews. Send it with every other request made for the task."""
+        self.reservation: MemoryReservation | None = None
+        """Set by `ResidentAttempt` if the task runs a resident. It then has memory instead of a slot."""
+        self.process: HandlerProcess | None = None
+        """Where the handler runs, once it has been called."""
+        self.sandbox: AttemptSandbox | None = None
+        """Set by `RequestServer` when the handler first asks for one."""
+        self.stopped: AttemptResult | None = None
+        """The result to report if the executor has stopped the handler. The first reason to stop wins."""
+        self.has_ended = False
+        """Whether the result is decided. From then on, nothing but that result is sent to the owner."""
