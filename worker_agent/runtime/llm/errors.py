@@ -26,6 +26,7 @@ _FAULT = re.compile(
     r"the (?:request to the )?model endpoint at [\w.:-]{0,253} "
     r"(?:returned HTTP \d{3}(?:; check [\w. ]{1,60})?|reports that the account has no credit left"
     r"|sent an (?:invalid response|error in its reply)|failed(?:: Request timed out)?"
+    r"|ended its stream before the reply was complete"
     r"|is unreachable: [\w .,:'-]{1,200}; check [\w .,']{1,100})"
     r"|the model's stream ended early"
 )
@@ -85,10 +86,25 @@ def event_error(host: str, event: object, keys: Iterable[str]) -> ModelError:
     return kind(f"the model endpoint at {host} sent an error in its reply: {detail}")
 
 
+def early_end_error(host: str) -> ModelError:
+    """Return the exception for a stream that has ended without its final event."""
+    return ModelOutage(f"the model endpoint at {host} ended its stream before the reply was complete")
+
+
+def cut_off_error(model: str) -> ModelError:
+    """Return the exception for a reply that was cut off while it called a tool."""
+    return ModelRefusal(
+        f"the reply of {model} was cut off in a tool call, so no tool was run; raise the request's limit on output "
+        "tokens, or ask for shorter arguments"
+    )
+
+
 def transport_error(host: str, error: BaseException) -> ModelError:
     """Return the exception for an HTTP client's error. Its own message may quote a key, in a URL or a header."""
     chain = _causes(error)
     names, root = [type(each).__name__ for each in chain], chain[-1]
+    if isinstance(root, ModelError):  # The error comes from the metering wrapper, which has classified it.
+        return root
     if is_sent(error) and any("Timeout" in name for name in names):  # It is paid for, so it must not go on for an hour.
         return ModelError(f"the request to the model endpoint at {host} failed: Request timed out")
     if isinstance(root, CoordinatorError) or _MISUSE.intersection(names):

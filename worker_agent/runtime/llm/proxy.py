@@ -25,10 +25,11 @@ from worker_agent.runtime.llm import proxy_rules
 from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage
-from worker_agent.runtime.llm.exchange import DRAIN_S, Exchange
+from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.intercept import proxy_ports
 from worker_agent.runtime.llm.reading import MALFORMED
+from worker_agent.runtime.llm.relay import DRAIN_S
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter

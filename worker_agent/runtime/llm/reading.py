@@ -20,6 +20,15 @@ MALFORMED = (LookupError, TypeError, AttributeError, ValueError)
 """What reading JSON of an unexpected shape raises."""
 _REASONING_FIELDS = ("reasoning_content", "reasoning", "reasoning_details", "thinking_blocks", "extra_content")
 _ENDS = ("response.completed", "response.incomplete", "response.failed")
+_CLIENT_CALLS = (
+    "function_call",
+    "custom_tool_call",
+    "computer_call",
+    "shell_call",
+    "local_shell_call",
+    "apply_patch_call",
+)
+"""The items of the Responses API that ask the caller to run something."""
 
 
 class PartialReply:
@@ -40,6 +49,9 @@ class PartialReply:
         """A failure that the provider has reported in spite of the status 200."""
         self.counted: Usage | None = None
         """The provider's latest token counts."""
+        self.calls_tool = False
+        """Whether the caller is asked to run a tool. Tools that the provider runs do not count."""
+        self._calls_by_index: dict[object, dict[str, Any]] = {}
         self._is_stream = False
         self._other_bytes = 0
         """Output that `reply` does not hold, such as further choices."""
@@ -116,6 +128,8 @@ class PartialReply:
             case {"type": kind, "response": response} if kind in _ENDS:
                 self.read(response)
                 return ""
+            case {"type": "response.output_item.added", "item": {"type": kind}}:
+                self.calls_tool |= kind in _CLIENT_CALLS
             case {"type": "message_start", "message": message}:
                 self._read_usage(message)
             case {"type": "message_delta", "delta": delta}:
@@ -148,10 +162,17 @@ class PartialReply:
         reply.finish_reason = choice.get("finish_reason") or reply.finish_reason
         self._add_message(delta)
         for fragment in delta.get("tool_calls") or []:
-            if (index := fragment.pop("index", len(reply.tool_calls))) == len(reply.tool_calls):
-                reply.tool_calls.append(fragment | {"function": {"name": "", "arguments": ""}})
-            for name in ("name", "arguments"):
-                reply.tool_calls[index]["function"][name] += (fragment.get("function") or {}).get(name) or ""
+            self._add_call_fragment(fragment)
+
+    def _add_call_fragment(self, fragment: dict[str, Any]) -> None:
+        function = fragment.get("function") or {}
+        index = fragment.pop("index", None)
+        call = self._calls_by_index.get(index)
+        if call is None or (index is None and function.get("name")):  # Without indexes, a name starts the next call.
+            call = self._calls_by_index[index] = fragment | {"function": {"name": "", "arguments": ""}}
+            self.reply.tool_calls.append(call)
+        for name in ("name", "arguments"):
+            call["function"][name] += function.get(name) or ""
 
     def _add_candidates(self, candidates: list[Any]) -> None:
         self.pieces += 1
@@ -162,6 +183,7 @@ class PartialReply:
 
     def _add_message(self, message: dict[str, Any]) -> None:
         reply = self.reply
+        self.calls_tool |= bool(message.get("tool_calls") or message.get("function_call"))
         if isinstance(content := message.get("content") or message.get("refusal") or "", list):
             for block in content:
                 self._add_block(block)
@@ -181,6 +203,7 @@ class PartialReply:
             case {"thinking": str(text)} | {"thought": True, "text": str(text)}:
                 reply.reasoning += text
             case {"functionCall": {"name": name, **call}}:
+                self.calls_tool = True
                 reply.tool_calls.append(_tool_call(call.get("id"), name, json.dumps(call.get("args"))))
             case {"text": str(text)} | {"refusal": str(text)}:
                 reply.text += text
@@ -188,6 +211,7 @@ class PartialReply:
             case {"thinking": [*parts]}:
                 reply.reasoning += "".join(part.get("text", "") for part in parts)
             case {"type": "tool_use" | "server_tool_use", "name": name, "input": arguments}:
+                self.calls_tool |= block["type"] == "tool_use"
                 reply.tool_calls.append(_tool_call(block.get("id"), name, json.dumps(arguments) if arguments else ""))
             case {"partial_json": str(text)} if reply.tool_calls:
                 reply.tool_calls[-1]["function"]["arguments"] += text
@@ -196,6 +220,7 @@ class PartialReply:
         reply = self.reply = Reply(id=self.reply.id, output=response["output"])
         self._other_bytes = 0
         for item in reply.output:
+            self.calls_tool |= item.get("type") in _CLIENT_CALLS
             match item.get("type"):
                 case "message":
                     for block in item["content"]:

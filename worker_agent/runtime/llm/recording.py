@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import sys
 import zlib
-from datetime import timedelta
 from typing import Any
 
-from worker_agent.runtime.llm import requests_adapter
+from worker_agent.runtime.llm.libraries import make_response
 from worker_agent.runtime.replay.calls import Replay
 
 STORED_CHARS_MAX = 512 << 10
@@ -17,41 +15,41 @@ STORED_CHARS_MAX = 512 << 10
 
 
 class Recording:
-    """The record of one HTTP request. Call `find` and `save` on the attempt's loop, in the caller's context."""
+    """The record of one HTTP request. Call `find` and `save` on the attempt's loop, in the caller's context.
+
+    A record is the content type, a newline, and the compressed body in base64.
+    """
 
     def __init__(self, replay: Replay, request: Any) -> None:
         self._replay = replay
         self._request = request
         self._slot = ""
         self._found: str | None = None
-        self.content_type = ""
-        self.chunks: list[bytes] = []
-        """The decoded body so far."""
 
     async def find(self) -> bool:
         """Return whether an earlier attempt has recorded a reply to the same address and body."""
         request = self._request
-        if not self._replay.step_name or "json" not in request.headers.get("content-type", "json"):  # No uploads.
+        is_upload = "json" not in request.headers.get("content-type", "json")
+        if is_upload or not self._replay.step_name:
             return False
+        body = request.content.encode() if isinstance(request.content, str) else request.content
         digest = hashlib.blake2b(f"{request.url.netloc!r}{request.url.path} ".encode(), digest_size=16)
-        digest.update(request.content.encode() if isinstance(request.content, str) else request.content)
+        digest.update(body)
         self._slot, self._found = await self._replay.cached_call(digest.hexdigest())
         return self._found is not None
 
-    def save(self) -> None:
-        """Record the reply, which is complete."""
-        if self._slot:
-            text = f"{self.content_type}\n{base64.b64encode(zlib.compress(b''.join(self.chunks), 1)).decode()}"
-            if len(text) <= STORED_CHARS_MAX:
-                self._replay.cache_call(self._slot, text)
+    def save(self, content_type: str, chunks: list[bytes]) -> None:
+        """Record a whole reply, from its decoded body."""
+        if not self._slot:
+            return
+        compressed = zlib.compress(b"".join(chunks), level=1)
+        text = f"{content_type}\n{base64.b64encode(compressed).decode()}"
+        if len(text) <= STORED_CHARS_MAX:
+            self._replay.cache_call(self._slot, text)
 
     def response(self) -> Any:
         """Return what `find` has found, as a response of the request's library."""
-        content_type, _, data = (self._found or "").partition("\n")
-        headers, body = {"content-type": content_type}, zlib.decompress(base64.b64decode(data))
-        if isinstance(self._request, requests_adapter.Request):
-            return self._request.respond(headers, body)
-        library = sys.modules[type(self._request).__module__.partition(".")[0]]
-        response = library.Response(200, headers=headers, content=body, request=self._request)
-        response.elapsed = timedelta()
-        return response
+        assert self._found is not None
+        content_type, _, encoded = self._found.partition("\n")
+        body = zlib.decompress(base64.b64decode(encoded))
+        return make_response(self._request, status=200, content_type=content_type, body=body)

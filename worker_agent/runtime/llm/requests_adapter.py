@@ -16,10 +16,14 @@ class Url:
     """The attributes of `httpx.URL` that the meter reads."""
 
     def __init__(self, text: str) -> None:
-        self._text, parts = text, urlsplit(text)
-        self.scheme, self.host, self.port = parts.scheme, parts.hostname or "", parts.port
+        parts = urlsplit(text)
+        self._text = text
+        self.scheme = parts.scheme
+        self.host = parts.hostname or ""
+        self.port = parts.port
         self.netloc = parts.netloc.rpartition("@")[2].encode()
-        self.path, self.params = unquote(parts.path), dict(parse_qsl(parts.query))
+        self.path = unquote(parts.path)
+        self.params = dict(parse_qsl(parts.query))
 
     def __str__(self) -> str:
         return self._text
@@ -32,7 +36,8 @@ class Request:
 
     def __init__(self, prepared: Any) -> None:
         self._prepared = prepared
-        self.method, self.url = prepared.method, Url(prepared.url)
+        self.method = prepared.method
+        self.url = Url(prepared.url)
         self.headers = {
             name.lower(): value.decode("latin-1") if isinstance(value, bytes) else value
             for name, value in prepared.headers.items()
@@ -40,13 +45,19 @@ class Request:
         }
         self.content = prepared.body if isinstance(prepared.body, bytes | str) else b""
 
-    def respond(self, headers: dict[str, str], body: bytes) -> Response:
-        """Return a successful response that no server has sent."""
+    def respond(self, status: int, headers: dict[str, str], body: bytes) -> Response:
+        """Return a response that no server has sent."""
         from requests.adapters import HTTPAdapter
         from urllib3 import HTTPResponse
 
-        raw = HTTPResponse(io.BytesIO(body), headers, 200, preload_content=False)
+        raw = HTTPResponse(io.BytesIO(body), headers, status, preload_content=False)
         return Response(HTTPAdapter().build_response(self._prepared, raw))
+
+    def connection_error(self, message: str) -> Exception:
+        """Return the library's error for a broken connection."""
+        import requests
+
+        return requests.ConnectionError(message, request=self._prepared)
 
 
 class Response:
@@ -55,8 +66,10 @@ class Response:
     is_closed = False
 
     def __init__(self, original: Any) -> None:
-        self.original, self._raw = original, original.raw
-        self.status_code, self.headers = original.status_code, original.headers
+        self.original = original
+        self._raw = original.raw
+        self.status_code = original.status_code
+        self.headers = original.headers
         self.is_success = 200 <= original.status_code < 300
 
     def read(self) -> bytes:
@@ -94,7 +107,9 @@ class _Raw(io.RawIOBase):
     """Stands for urllib3's response."""
 
     def __init__(self, source: Any, body: Any) -> None:
-        self._body, self._chunks, self._rest = body, iter(body), b""
+        self._body = body
+        self._chunks = iter(body)
+        self._rest = b""
         self._original_response = getattr(source, "_original_response", None)  # It has the cookies.
 
     def stream(self, size_bytes: int | None = None, decode_content: bool = True) -> Iterator[bytes]:
@@ -108,7 +123,8 @@ class _Raw(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         data = self._rest or next(self._chunks, b"")
         size = min(len(data), len(buffer))
-        buffer[:size], self._rest = data[:size], data[size:]
+        buffer[:size] = data[:size]
+        self._rest = data[size:]
         return size
 
     def close(self) -> None:

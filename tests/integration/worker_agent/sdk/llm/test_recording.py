@@ -1,6 +1,7 @@
 """The model calls of a step that has not finished are answered from a record in the next attempt."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import httpx
@@ -74,9 +75,14 @@ async def test_an_equal_request_is_free(tasks: Tasks, provider: Provider, client
 
 async def test_only_a_whole_reply_is_recorded(tasks: Tasks, provider: Provider) -> None:
     """An error and a stream that has ended early are asked for again."""
+
+    def ask(text: str) -> None:
+        with suppress(httpx.RemoteProtocolError):
+            with_httpx(provider.url, chat(text, True))
+
     provider.script += [failure(500), events({"content": "cut"}, finish_reason="")]
     for _ in range(3):
-        await interrupted(tasks, lambda text: with_httpx(provider.url, chat(text, True)), "ab")
+        await interrupted(tasks, ask, "ab")
     assert len(provider.requests) == 4
 
 

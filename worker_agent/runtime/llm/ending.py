@@ -1,0 +1,94 @@
+"""Decide whether a reply is whole. Pure.
+
+Clients accept a stream that stops anywhere, and frameworks repair half-written JSON. Together they would turn
+`refund(125000)` into `refund(12)`. Two rules prevent that:
+
+1. A stream must have a final event.
+2. A reply that calls a tool must not be cut off. Text that is cut off is kept; see metering/cutoffs.py.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic_core import from_json
+
+from worker_agent.runtime.llm.reading import PartialReply
+
+_TOKEN_LIMIT_REASONS = ("length", "max_tokens", "model_context_window_exceeded")
+_BROKEN_REASONS = ("abort", "error", "network_error", "insufficient_system_resource", "finish_reason_unspecified")
+"""Finish reasons with which a server says that it has not finished."""
+_FINAL_TYPES = ("message_stop", "response.completed", "response.incomplete", "response.failed", "response.done")
+_TYPE_PREFIXES = ("response.", "message_", "content_block_")
+
+
+class Ending:
+    """Follows how one reply ends.
+
+    Compatible servers differ, so any of the usual final events counts: a finish reason, the last event of Responses or
+    of Anthropic's Messages, and in Chat Completions also `[DONE]` or the usage in an event of its own.
+    """
+
+    def __init__(self, reading: PartialReply) -> None:
+        self._reading = reading
+        self.has_done_marker = False
+        """Whether `[DONE]` has arrived. Clients stop reading there."""
+        self._has_final_event = False
+        self._has_known_event = False
+        self._has_unknown_event = False
+        self._has_typed_event = False
+        """Whether it is a stream of Responses or Messages. A gateway may add `[DONE]` to one that has broken off."""
+
+    def read_event(self, event: Any) -> None:
+        """Take an event of a stream."""
+        match event:
+            case {"choices": [_, *_]}:
+                self._has_final_event = False  # Some servers send usage before the content, too.
+            case {"choices": _, "usage": dict()} | {"promptFeedback": {"blockReason": _}}:
+                self._has_final_event = True
+            case {"choices": _} | {"candidates": _} | {"usageMetadata": _}:
+                pass
+            case {"type": str(kind)} if kind.startswith(_TYPE_PREFIXES):
+                self._has_typed_event = True
+                self._has_final_event |= kind in _FINAL_TYPES
+            case _:
+                self._has_unknown_event = True
+                return
+        self._has_known_event = True
+
+    @property
+    def has_end(self) -> bool:
+        """Whether anything has arrived that a client would take for the end of the reply."""
+        return self.has_done_marker or self._has_final_event or bool(self._reading.reply.finish_reason)
+
+    def is_early(self) -> bool:
+        """Return whether a stream that stops now has ended before its final event."""
+        finish_reason = self._reading.reply.finish_reason
+        if finish_reason:
+            return finish_reason in _BROKEN_REASONS
+        if self._has_unknown_event and not self._has_known_event:
+            return False  # Another API has the same path, and its final event is unknown.
+        is_ended = self._has_final_event or (self.has_done_marker and not self._has_typed_event)
+        # A gateway that has lost its provider may still end the stream properly.
+        return not is_ended or self._has_unfinished_arguments()
+
+    def is_tool_call_cut_off(self) -> bool:
+        """Return whether the reply calls a tool, and has stopped before the model had finished."""
+        if not self._reading.calls_tool:
+            return False
+        # vLLM and some gateways report "tool_calls" when the limit is reached, so look at the arguments too.
+        return self._reading.reply.finish_reason in _TOKEN_LIMIT_REASONS or self._has_unfinished_arguments()
+
+    def _has_unfinished_arguments(self) -> bool:
+        return any(_has_unfinished_json(call) for call in self._reading.reply.tool_calls)
+
+
+def _has_unfinished_json(tool_call: Any) -> bool:
+    """Return whether a call's arguments stop in the middle. Other invalid JSON is for the framework to report."""
+    match tool_call:
+        case {"function": {"arguments": str(arguments)}} if arguments.strip():
+            try:
+                from_json(arguments.encode(errors="replace"))
+            except ValueError as error:
+                return str(error).startswith("EOF while parsing")
+    return False

@@ -1,0 +1,107 @@
+"""Read the response to one model request, and tell how the call has ended. It does no I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from worker_agent.runtime.llm.ending import Ending
+from worker_agent.runtime.llm.errors import ModelError, cut_off_error, early_end_error, event_error
+from worker_agent.runtime.llm.framing import Framing
+from worker_agent.runtime.llm.providers import KeyOwner, host_of
+from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
+from worker_agent.runtime.metering.call import ModelRequest
+
+_TEXT_OPERATIONS = ("chat", "text_completion")
+
+
+class Receiver:
+    """Takes the body of a successful response. Call `begin`, then `take_whole`, or `feed` and `complete`."""
+
+    def __init__(self, request: ModelRequest, account: KeyOwner) -> None:
+        self.reading = PartialReply(request)
+        self.account = account
+        self.host = host_of(request)
+        self.content_type = ""
+        self.chunks: list[bytes] = []
+        """The decoded body so far."""
+        self.on_content: Callable[[], object] = lambda: None
+        """Called when a stream has sent more of the reply, and not merely kept the connection open."""
+        self._framing = Framing()
+        self._ending = Ending(self.reading)
+        self._is_text = request.operation in _TEXT_OPERATIONS
+        self._has_seen_event = False
+        self._is_complete = False
+
+    def begin(self, content_type: str) -> None:
+        """Take the type of the body."""
+        self.content_type = content_type
+        self._framing.is_binary = "amazon.eventstream" in content_type
+
+    @property
+    def has_events(self) -> bool:
+        """Whether the body is to be read as a stream of events. Some servers give a stream the wrong type."""
+        asks_for_stream = bool(self.reading.request.parameters.get("stream"))
+        return "event-stream" in self.content_type or (asks_for_stream and "json" not in self.content_type)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the provider will send nothing more."""
+        return self._is_complete or self._ending.has_done_marker
+
+    def take_whole(self, body: bytes) -> None:
+        """Take a body that has arrived in one piece."""
+        if self.has_events:
+            self.feed(body)
+        else:
+            self.chunks.append(body)
+            try:
+                self.reading.read(json.loads(body))
+            except MALFORMED:
+                self.reading.charges_most = True
+        self.complete()
+
+    def feed(self, data: bytes) -> None:
+        """Take the next decoded bytes of a stream."""
+        self.chunks.append(data)
+        self._read_events(data)
+
+    def complete(self) -> None:
+        """Note that the body has ended."""
+        self._read_events(b"\n")  # The last line may lack its end.
+        self._is_complete = True
+        if not self._is_text:
+            self.reading.charges_most = True
+
+    def _read_events(self, data: bytes) -> None:
+        pieces_before = self.reading.pieces
+        for text in self._framing.feed(data):
+            self._has_seen_event = True
+            if text == b"[DONE]":
+                self._ending.has_done_marker = True
+                continue
+            with suppress(*MALFORMED):
+                event: Any = json.loads(text)
+                self._ending.read_event(event)
+                self.reading.read_event(event)
+        if self.reading.pieces > pieces_before:
+            self.on_content()
+
+    def hides_end(self) -> bool:
+        """Return whether the end of a reply that is not whole has arrived. A client that saw it would act on it."""
+        return self._ending.has_end and not self.reading.error and self.failure() is not None
+
+    def failure(self) -> ModelError | None:
+        """Return what is wrong with the reply, as far as that is known yet."""
+        if self.reading.error:
+            return event_error(self.host, self.reading.error, self.account.keys)
+        if not self._is_text or not (self._is_complete or self._ending.has_end):
+            return None
+        is_stream = self._has_seen_event or self._framing.is_binary or "event-stream" in self.content_type
+        if is_stream and self._ending.is_early():
+            return early_end_error(self.host)
+        if self._ending.is_tool_call_cut_off():
+            return cut_off_error(self.reading.request.model)
+        return None

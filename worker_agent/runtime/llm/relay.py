@@ -1,0 +1,241 @@
+"""Pass a streamed reply on to its caller, and meter it on the way.
+
+A *pump* reads the stream ahead of the caller, into a buffer. A stream that the caller leaves unread therefore still
+ends, is charged, and releases its reservation. The caller gets the provider's bytes unchanged, except that a reply
+which is not whole ends in an exception instead of its final event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import wait
+from contextlib import closing
+from functools import cache, partial
+from typing import Any
+
+from coordinator.common.model.errors import TaskCancelled
+from worker_agent.runtime.llm import requests_adapter
+from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
+from worker_agent.runtime.llm.errors import ModelRefusal, is_sent, transport_error
+from worker_agent.runtime.llm.libraries import connection_error, library_of
+from worker_agent.runtime.llm.receiver import Receiver
+
+DRAIN_S = 5.0
+"""How long to wait for a reply's usage report after the caller has closed the stream."""
+
+
+class Relay:
+    """Replaces the body of one streamed response. Call `start` or `start_blocking` once."""
+
+    def __init__(self, request: Any, response: Any, receiver: Receiver, charge: Charge) -> None:
+        self._request = request
+        self._response = response
+        self._receiver = receiver
+        self._charge = charge
+        self._buffer = _Buffer()
+        self._unsent: list[bytes] = []
+        """What has arrived but is not in the buffer yet. It may be compressed."""
+        self._stop_pump: Callable[[], object] = lambda: None
+        charge.on_attempt_end = self._on_attempt_end
+
+    def _on_attempt_end(self) -> None:
+        self._buffer.put(TaskCancelled("the attempt has ended"))
+        self._stop_pump()
+
+    def _pass_on(self, decoded: bytes) -> None:
+        """Meter some bytes before the caller sees them."""
+        self._receiver.feed(decoded)
+        if self._unsent and not self._receiver.hides_end():
+            self._flush()
+
+    def _flush(self) -> None:
+        self._buffer.put(b"".join(self._unsent))
+        self._unsent.clear()
+
+    def _complete(self) -> Failure:
+        """Settle a stream that has ended, and return what its reader is to raise."""
+        self._receiver.complete()
+        failure = self._receiver.failure()
+        self._charge.end(failure)
+        if failure is None:
+            if self._unsent:
+                self._flush()
+            return None
+        # A connection error would invite a retry, which cannot help here.
+        return failure if isinstance(failure, ModelRefusal) else connection_error(self._request, failure)
+
+    def _break_off(self, error: Exception) -> None:
+        self._receiver.reading.is_billable &= is_sent(error)
+        self._charge.end(transport_error(self._receiver.host, error))
+
+    def _decoder(self, chunks: Iterable[bytes] | AsyncIterator[bytes]) -> Any:
+        """Return a response of httpx that decompresses these chunks."""
+        return type(self._response)(200, headers=self._response.headers, content=chunks)
+
+    @property
+    def _awaits_usage(self) -> bool:
+        has_ended = bool(self._receiver.reading.reply.finish_reason) or self._receiver.is_done
+        return has_ended and not self._charge.settled.done()
+
+    # Async clients
+
+    def start(self) -> None:
+        """Read the stream in an asyncio task on the current loop."""
+        source = self._response.stream
+        loop = asyncio.get_running_loop()
+        pump = loop.create_task(self._pump(source))
+        self._stop_pump = partial(call_soon, loop, pump.cancel)
+        stream_type = _stream_type(library_of(self._response))
+        self._response.stream = stream_type(source, self._buffer, partial(self._aclose, pump))
+
+    async def _pump(self, source: Any) -> None:
+        async def arriving() -> AsyncIterator[bytes]:
+            async for chunk in source:
+                self._unsent.append(chunk)
+                yield chunk
+
+        last: Failure = None
+        try:
+            try:
+                async for decoded in self._decoder(arriving()).aiter_bytes():
+                    self._pass_on(decoded)
+                last = self._complete()
+            finally:
+                await source.aclose()
+        except Exception as error:
+            last = error
+            self._break_off(error)
+        except BaseException:
+            last = TaskCancelled("the attempt has ended")
+            self._charge.leave()
+        finally:
+            if self._charge.is_sent_first:
+                self._buffer.put(last)
+            else:  # The caller's next call may need the quota that this one has reserved.
+                self._charge.settled.add_done_callback(lambda _: self._buffer.put(last))
+
+    async def _aclose(self, pump: asyncio.Task[None]) -> None:
+        task = asyncio.current_task()
+        is_cancelled = bool(task and task.cancelling())
+        try:
+            if self._awaits_usage and not is_cancelled:
+                await asyncio.wait([pump], timeout=DRAIN_S)
+        finally:
+            self._charge.leave(is_cancelled=is_cancelled)
+            pump.cancel()
+        await asyncio.wait([pump])
+        await self._charge.settlement()
+
+    # Blocking clients
+
+    def start_blocking(self) -> None:
+        """Read the stream in a thread."""
+        response = self._response
+        if isinstance(response, requests_adapter.Response):
+            source = response
+            decoded = self._arriving(response.chunks())
+            response.redirect(_BufferedStream(None, self._buffer, self._close))
+        else:
+            source = response.stream
+            decoded = self._decoder(self._arriving(source)).iter_bytes()
+            response.stream = _stream_type(library_of(response))(source, self._buffer, self._close)
+        threading.Thread(target=self._pump_blocking, args=(source, decoded), name="model stream", daemon=True).start()
+
+    def _arriving(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
+            if self._charge.settled.done():  # Only the pump's thread can safely close the connection.
+                raise TaskCancelled("the attempt has ended")
+            self._unsent.append(chunk)
+            yield chunk
+
+    def _pump_blocking(self, source: Any, decoded_chunks: Iterator[bytes]) -> None:
+        last: Failure
+        try:
+            with closing(source):
+                for decoded in decoded_chunks:
+                    self._pass_on(decoded)
+                last = self._complete()
+        except Exception as error:
+            last = error
+            self._break_off(error)
+        self._charge.settlement_blocking()
+        self._buffer.put(last)
+
+    def _close(self) -> None:
+        # The garbage collector closes streams in any thread.
+        if not self._charge.may_block:
+            self._charge.leave()
+            return
+        if self._awaits_usage:
+            wait([self._charge.settled], DRAIN_S)
+        self._charge.leave()
+        wait([self._charge.settled], DRAIN_S)
+
+
+class _Buffer:
+    """Passes chunks, and then None or an exception, to one reader in any thread."""
+
+    def __init__(self) -> None:
+        self.items: deque[bytes | Failure] = deque()
+        self.wake: Callable[[], object] = lambda: None
+
+    def put(self, item: bytes | Failure) -> None:
+        self.items.append(item)
+        self.wake()
+
+
+class _BufferedStream:
+    """The body of a response."""
+
+    def __init__(self, source: Any, buffer: _Buffer, close: Callable[[], Any]) -> None:
+        self._source = source
+        self._buffer = buffer
+        self.close = self.aclose = close
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)
+
+    def __iter__(self) -> Iterator[bytes]:
+        buffer = self._buffer
+        arrival = threading.Event()
+        buffer.wake = arrival.set
+        while True:
+            while not buffer.items:
+                arrival.wait()
+                arrival.clear()
+            item = buffer.items.popleft()
+            if item is None:
+                return
+            if isinstance(item, BaseException):
+                raise item
+            yield item
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        buffer = self._buffer
+        loop = asyncio.get_running_loop()
+        while True:
+            while not buffer.items:
+                arrival = loop.create_future()
+                buffer.wake = partial(call_soon, loop, partial(_resolve, arrival))
+                if not buffer.items:  # Another thread may have added one before `wake` was set.
+                    await arrival
+            item = buffer.items.popleft()
+            if item is None:
+                return
+            if isinstance(item, BaseException):
+                raise item
+            yield item
+
+
+@cache
+def _stream_type(library: Any) -> Any:
+    """Return a `_BufferedStream` that passes the library's type checks."""
+    return type("BufferedStream", (_BufferedStream, library.SyncByteStream, library.AsyncByteStream), {})
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
