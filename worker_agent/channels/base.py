@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
+from worker_agent.channels.common import register_task
+from worker_agent.channels.directory import Directory, directory_user
+from worker_agent.channels.inbound import Receiver, Router
+from worker_agent.channels.links import Links
 from worker_agent.channels.model import Incoming, Media, Outgoing
-from worker_agent.channels.tasks import ChannelTasks, directory_user
+from worker_agent.channels.outbound import Deliverer
 from worker_agent.errors import PermanentError
-from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context
 from worker_agent.webhooks import Outcome, Reply, Submit, Verifier, WebhookRequest
@@ -62,7 +66,8 @@ class Channel(ABC):
             ctx: That of a task with `cross_user=True`.
             message: The message. A repetition of one of the sender's last 200 is dropped.
         """
-        route, user = channel_task(self.name, "route"), directory_user(message.address)
+        route = channel_task(self.name, "route")
+        user = directory_user(message.address)
         await ctx.submit(route, {"incoming": message}, user=user, deadline_s=CHANNEL_DEADLINE_S, detached=True)
 
     async def is_known(self, ctx: Context, key: str) -> bool:
@@ -72,8 +77,7 @@ class Channel(ABC):
             ctx: That of a task with `cross_user=True`.
             key: The address, or the code in lower case.
         """
-        arguments = {"key": f"{self.name}/{digest(key)}", "only": ("", 0)}  # No entry matches, so none is deleted.
-        return bool(await ctx.call(channel_task(self.name, "directory"), arguments, user=directory_user(key)))
+        return await Directory(self.name).contains(ctx, key)
 
     def install(self, app: App, task: str) -> None:
         """Add the channel's tasks to an app, for `App.channel`. Extend it to add others.
@@ -82,7 +86,18 @@ class Channel(ABC):
             app: The app.
             task: The name of the task that takes the turns.
         """
-        ChannelTasks(self, app, task)
+        if not re.fullmatch(r"[a-z][a-z0-9-]{0,31}", self.name):
+            raise ValueError(f"invalid channel name {self.name!r}; use up to 32 lower-case letters, digits and -")
+        directory = Directory(self.name)
+        links = Links(self, directory)
+        receiver = Receiver(self, links, turn_task=task, turn_parameters=app.handlers[task].parameters)
+        register_task(app, links.link, channel=self.name, action="link")
+        register_task(app, links.address, channel=self.name, action="address")
+        register_task(app, links.unlink, channel=self.name, action="unlink")
+        register_task(app, directory.serve, channel=self.name, action="directory")
+        register_task(app, Router(self.name, directory).route, channel=self.name, action="route")
+        register_task(app, receiver.receive, channel=self.name, action="receive")
+        register_task(app, Deliverer(self, links).deliver, channel=self.name, action="deliver")
 
 
 class WebhookChannel(Channel, Verifier):
@@ -106,6 +121,7 @@ class WebhookChannel(Channel, Verifier):
 
         @app.webhook(f"/channels/{self.name}", verify=self, reply=self.reply)
         async def accept(request: WebhookRequest) -> Submit | None:
-            if (message := self.parse(request)) is None:
+            message = self.parse(request)
+            if message is None:
                 return None
             return Submit(channel_task(self.name, "route"), {"incoming": message}, user=directory_user(message.address))

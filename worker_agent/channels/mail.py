@@ -9,22 +9,24 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, ParamSpec, TypeVar
 
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.base import Channel
+from worker_agent.channels.common import register_task, wait_if_pool_is_full
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
-from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox
-from worker_agent.channels.model import LINK_CODE, Incoming, Media, Outgoing
-from worker_agent.channels.tasks import register_task
+from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
+from worker_agent.channels.model import Incoming, Media, Outgoing, find_link_code
 from worker_agent.errors import Outage, PermanentError
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 MAIL_BYTES_MAX = 40_000_000
@@ -36,16 +38,50 @@ AGE_S_MAX = 7 * DAY_S
 DNS_RETRIES_MAX = 36
 """With delays that double from a second to an hour, this is a day."""
 
+_FORWARDED_SUBJECT = re.compile(r"(?i)fwd?:")
+_REPLY_SUBJECT = re.compile(r"(?i)re:")
+_HISTORY_START = re.compile(r"(?m)^(?:-{2,5} ?Original Message|(?:_{10,}\n)?From: .*\n(?:Sent|Date): )")
+"""Where Outlook and similar programs start the earlier mails, which they do not mark with ">"."""
+_QUOTATION = re.compile(r"(?m)^(?:(?:On .*\n)?(?=.*?(?:@|wrote)).*: ?\n{1,3})?(?:>.*\n?)+")
+"""Lines that start with ">", and the line before them that names their author, which may be wrapped."""
+
+
+@dataclass(frozen=True)
+class _Claim:
+    """What a new mail says about its sender. None of it is verified yet."""
+
+    mail_id: str
+    sender: str
+    link_code: str
+
+
+@dataclass(frozen=True)
+class _NewMail:
+    claims: list[_Claim]
+    next_cursor: str
+
+
+@dataclass(frozen=True)
+class _Verdict:
+    """The result of checking a mail's signature."""
+
+    incoming: Incoming | None = None
+    """Set if its sender has signed it."""
+    date_s: float = 0
+    """Its signed date, in Unix seconds."""
+    is_dns_failing: bool = False
+
 
 def own_text(mail: Mail) -> str:
     """Return what the sender has written, without the quoted history. Of a forwarded mail, return everything."""
     text = mail.text[:TEXT_CHARS_MAX]
-    if re.match(r"(?i)fwd?:", mail.subject):  # The prefix keeps somebody else's text from counting as a code.
-        return f"[{mail.subject}]\n{text}"
-    text = re.split(r"(?m)^(?:-{2,5} ?Original Message|(?:_{10,}\n)?From: .*\n(?:Sent|Date): )", text)[0]
-    # A quotation, and the line before it that names its author, which may be wrapped.
-    text = re.sub(r"(?m)^(?:(?:On .*\n)?(?=.*?(?:@|wrote)).*: ?\n{1,3})?(?:>.*\n?)+", "", text).strip()
-    return text if re.match(r"(?i)re:|$", mail.subject) else f"{text}\n\n[Subject: {mail.subject}]".strip()
+    if _FORWARDED_SUBJECT.match(mail.subject):
+        return f"[{mail.subject}]\n{text}"  # The prefix keeps somebody else's text from counting as a code.
+    text = _HISTORY_START.split(text)[0]
+    text = _QUOTATION.sub("", text).strip()
+    if not mail.subject or _REPLY_SUBJECT.match(mail.subject):
+        return text
+    return f"{text}\n\n[Subject: {mail.subject}]".strip()
 
 
 class Email(Channel):
@@ -68,105 +104,158 @@ class Email(Channel):
         """
         with requires_extra("email", "Email"):
             import dkim.dnsplug  # noqa: F401
-        self._mailbox, self._poll_s, self._resolver = mailbox, poll_s, resolver
+        self._mailbox = mailbox
+        self._poll_s = poll_s
+        self._resolver = resolver
 
     def install(self, app: App, task: str) -> None:
         """See `Channel.install`."""
         super().install(app, task)
-        for action, function in ("poll", self._poll), ("check", self._check):
-            register_task(app, function, channel=self.name, action=action)
+        register_task(app, self._poll, channel=self.name, action="poll")
+        register_task(app, self._check, channel=self.name, action="check")
 
     async def invite(self, code: str) -> str:
         """See `Channel.invite`."""
-        await self._call(self._read, "")  # Report a wrong password now.
-        await current_context().submit(poll := channel_task(self.name, "poll"), user=poll, detached=True)
+        await _in_thread(self._read, "")  # Log in, to report a wrong password now.
+        # The poll runs as a made-up user with the task's name, whose state holds the cursor.
+        poll = channel_task(self.name, "poll")
+        await current_context().submit(poll, user=poll, detached=True)
         return f"Send a mail to {self._mailbox.address} whose first line is {code}"
 
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
         subject = re.sub(r"(?i)^(re: *)*", "Re: ", message.details.get("subject", ""))
-        options = {"key": message.id, "references": message.details.get("references", "").split(), "is_automatic": True}
-        files = [message.file] if message.file else []
-        await self._call(self._mailbox.send, message.address, subject, message.text, files=files, **options)
+        await _in_thread(
+            self._mailbox.send,
+            to=message.address,
+            subject=subject,
+            text=message.text,
+            key=message.id,
+            references=message.details.get("references", "").split(),
+            files=_attachments_of(message),
+            is_automatic=True,
+        )
 
     async def download(self, media: Media) -> bytes:
         """See `Channel.download`."""
         mail_id, index = media.source.split()
-        if not (mail := await self._call(lambda: Mail.parse(self._read(mail_id)))).attachments:
+        raw = await _in_thread(self._read, mail_id)
+        mail = await asyncio.to_thread(Mail.parse, raw)
+        if not mail.attachments:
             raise PermanentError(f"mail {mail_id} is no longer in the inbox")
-        return mail.attachments[int(index)][0]
+        return mail.attachments[int(index)].content
+
+    # The task `poll`
 
     async def _poll(self, ctx: Context) -> None:
         """Start a check of each new mail that may be from a user."""
-
-        async def search(cursor: str) -> tuple[list[tuple[str, str, str]], str]:
-            return await self._call(self._search, cursor)
-
         await ctx.schedule("poll", channel_task(self.name, "poll"), every_s=self._poll_s)
-        await ctx.commit()
-        found, cursor = await ctx.step("search", search, await ctx.state.get("cursor", ""))
-        for mail_id, sender, code in found:
-            if await self.is_known(ctx, sender) or (code and await self.is_known(ctx, code)):
-                try:
-                    await self._submit_check(ctx, f"{channel_task(self.name, 'sender')}.{digest(sender)}", mail_id)
-                except (QueueFull, QuotaExceeded) as error:  # Waiting would let one flood hold up everybody.
-                    if isinstance(error, QueueFull) and not error.is_user_limit:
-                        raise Outage(str(error)) from None
-                    ctx.log.warning("refused mail %s: %s", mail_id, error)
-        await ctx.state.put("cursor", cursor)
+        await ctx.commit()  # Polling goes on even if this run fails.
+        cursor = await ctx.state.get("cursor", "")
+        new_mail = await ctx.step("search", self._search, cursor)
+        for claim in new_mail.claims:
+            if not await self._may_be_from_user(ctx, claim):
+                continue
+            sender_user = f"{channel_task(self.name, 'sender')}.{digest(claim.sender)}"
+            try:
+                await self._submit_check(ctx, claim.mail_id, user=sender_user)
+            except (QueueFull, QuotaExceeded) as error:
+                wait_if_pool_is_full(error)
+                ctx.log.warning("refused mail %s: %s", claim.mail_id, error)
+        await ctx.state.put("cursor", new_mail.next_cursor)
+
+    async def _search(self, cursor: str) -> _NewMail:
+        return await _in_thread(self._read_claims, cursor)
+
+    def _read_claims(self, cursor: str) -> _NewMail:
+        claims = []
+        with self._mailbox.inbox() as inbox:
+            mail_ids, next_cursor = inbox.search(cursor, POLL_MAILS_MAX)
+            for mail_id in mail_ids:
+                start = inbox.read(mail_id, HEAD_BYTES_MAX)
+                sender = claimed_sender(start)
+                if sender:
+                    claims.append(_Claim(mail_id, sender, find_link_code(Mail.parse(start).text)))
+        return _NewMail(claims, next_cursor)
+
+    async def _may_be_from_user(self, ctx: Context, claim: _Claim) -> bool:
+        if await self.is_known(ctx, claim.sender):
+            return True
+        return bool(claim.link_code) and await self.is_known(ctx, claim.link_code)
+
+    # The task `check`, which runs as a made-up user for each claimed sender
+
+    async def _submit_check(
+        self, ctx: Context, mail_id: str, *, user: str, retries: int = 0, delay_s: float = 0
+    ) -> None:
+        name = channel_task(self.name, "check")
+        arguments = {"mail_id": mail_id, "retries": retries}
+        await ctx.submit(name, arguments, user=user, delay_s=delay_s, deadline_s=CHANNEL_DEADLINE_S, detached=True)
 
     async def _check(self, ctx: Context, mail_id: str, retries: int = 0) -> None:
         """Receive a mail once, if its sender has signed it."""
-
-        async def load() -> tuple[Incoming, float] | str | None:
-            raw = await self._call(self._read, mail_id)
-            try:
-                return await asyncio.to_thread(self._verify, mail_id, raw)
-            except (Unverified, Outage) as error:
-                ctx.log.warning("mail %s is not accepted: %s", mail_id, error)
-                return "retry" if isinstance(error, Outage) else None
-
-        loaded = await ctx.step("load", load)
-        if loaded == "retry" and retries < DNS_RETRIES_MAX:
+        verdict = await ctx.step("load", self._load, mail_id)
+        if verdict.is_dns_failing and retries < DNS_RETRIES_MAX:
             # As a new task, because a forger can name a failing key and would hold up the sender's real mail.
-            await self._submit_check(ctx, ctx.user, mail_id, retries + 1, delay_s=min(2**retries, 3_600))
-        if not isinstance(loaded, tuple):
+            delay_s = min(2**retries, 3_600)
+            await self._submit_check(ctx, mail_id, user=ctx.user, retries=retries + 1, delay_s=delay_s)
+        incoming = verdict.incoming
+        if incoming is None:
             return
-        (incoming, date_s), oldest_s = loaded, (await ctx.now()).timestamp() - AGE_S_MAX
-        seen = {key: each for key, each in (await ctx.state.get("seen", {})).items() if each >= oldest_s}
-        if incoming.id in seen or date_s < oldest_s:
-            return ctx.log.warning("mail %s is not accepted: it is a repetition, or over a week old", mail_id)
+
+        # Anybody who has a copy of a signed mail can send it again, so remember its fingerprint while it is valid.
+        now = await ctx.now()
+        oldest_s = now.timestamp() - AGE_S_MAX
+        stored = await ctx.state.get("seen", {})
+        seen = {fingerprint: date_s for fingerprint, date_s in stored.items() if date_s >= oldest_s}
+        if incoming.id in seen or verdict.date_s < oldest_s:
+            ctx.log.warning("mail %s is not accepted: it is a repetition, or over a week old", mail_id)
+            return
         await self.receive(ctx, incoming)
-        await ctx.state.put("seen", seen | {incoming.id: date_s})
+        seen[incoming.id] = verdict.date_s
+        await ctx.state.put("seen", seen)
 
-    async def _submit_check(self, ctx: Context, user: str, mail_id: str, retries: int = 0, delay_s: float = 0) -> None:
-        name, arguments = channel_task(self.name, "check"), {"mail_id": mail_id, "retries": retries}
-        await ctx.submit(name, arguments, user=user, delay_s=delay_s, deadline_s=CHANNEL_DEADLINE_S, detached=True)
+    async def _load(self, mail_id: str) -> _Verdict:
+        raw = await _in_thread(self._read, mail_id)
+        try:
+            return await asyncio.to_thread(self._verify, mail_id, raw)
+        except (Unverified, Outage) as error:
+            current_context().log.warning("mail %s is not accepted: %s", mail_id, error)
+            return _Verdict(is_dns_failing=isinstance(error, Outage))
 
-    def _search(self, cursor: str) -> tuple[list[tuple[str, str, str]], str]:
-        """Return the id, claimed sender and link code of each new mail, and the next cursor."""
-        with self._mailbox.inbox() as inbox:
-            found, (ids, cursor) = [], inbox.search(cursor, POLL_MAILS_MAX)
-            for mail_id in ids:
-                if sender := claimed_sender(raw := inbox.read(mail_id, HEAD_BYTES_MAX)):
-                    code = LINK_CODE.match(Mail.parse(raw).text)
-                    found.append((mail_id, sender, code[1].lower() if code else ""))
-        return found, cursor
+    def _verify(self, mail_id: str, raw: bytes) -> _Verdict:
+        signed = verify(raw, self._mailbox.address, self._resolver)
+        mail = Mail.parse(raw)
+        if mail.is_automatic:
+            raise Unverified("it was sent automatically")
+        media = [
+            Media(source=f"{mail_id} {index}", media_type=file.media_type, filename=file.filename)
+            for index, file in enumerate(mail.attachments)
+        ]
+        incoming = Incoming(
+            id=signed.fingerprint,
+            address=claimed_sender(raw),
+            text=own_text(mail),
+            media=media,
+            details={"subject": mail.subject, "references": " ".join(mail.references)},
+        )
+        return _Verdict(incoming, signed.date_s)
 
     def _read(self, mail_id: str) -> bytes:
         with self._mailbox.inbox() as inbox:
             return inbox.read(mail_id, MAIL_BYTES_MAX)
 
-    def _verify(self, mail_id: str, raw: bytes) -> tuple[Incoming, float]:
-        fingerprint, date_s = verify(raw, self._mailbox.address, self._resolver)
-        if (mail := Mail.parse(raw)).is_automatic:
-            raise Unverified("it was sent automatically")
-        media = [Media(f"{mail_id} {index}", *each[1:]) for index, each in enumerate(mail.attachments)]
-        details = {"subject": mail.subject, "references": " ".join(mail.references)}
-        return Incoming(fingerprint, claimed_sender(raw), own_text(mail), media, details), date_s
 
-    async def _call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
-        try:
-            return await asyncio.to_thread(function, *args, **kwargs)
-        except LoginRefused as error:  # Keep the mail until an operator has corrected the password.
-            raise Outage(str(error)) from None
+def _attachments_of(message: Outgoing) -> list[MailFile]:
+    if message.file is None:
+        return []
+    assert isinstance(message.file.content, bytes)  # `deliver` has downloaded it.
+    return [MailFile(message.file.content, message.file.media_type, message.file.filename)]
+
+
+async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Make a blocking call to the mailbox."""
+    try:
+        return await asyncio.to_thread(function, *args, **kwargs)
+    except LoginRefused as error:  # Keep the mail until an operator has corrected the password.
+        raise Outage(str(error)) from None

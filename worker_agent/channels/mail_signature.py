@@ -10,7 +10,7 @@ import hashlib
 import re
 from email import utils
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from worker_agent.errors import Outage
 
@@ -20,28 +20,43 @@ SIGNATURE_BYTES_MAX = 4_000
 
 _HEAD = re.compile(rb"(?:[!-9;-~]++:[^\r\n]*+\r\n(?:[ \t][^\r\n]*+\r\n)*+)++\r\n")
 """Without bare line breaks and other faults, on which dkimpy and the standard parser would see different headers."""
-_FROM = re.compile(rb"""(?:(?:"(?:[^"\\]|\\.)*+"|[^"<>@,;:\\])*+(<))?([\w.+'=-]++@[A-Za-z0-9.-]++)(?(1)>)""")
-"""One ASCII address. Lower case would turn some other letters into ASCII ones."""
+_FROM = re.compile(rb"""(?:(?:"(?:[^"\\]|\\.)*+"|[^"<>@,;:\\])*+(<))?(?P<address>[\w.+'=-]++@[A-Za-z0-9.-]++)(?(1)>)""")
+"""One ASCII address, bare or as `Name <address>`. Lower case would turn some other letters into ASCII ones."""
 _SINGLE = (b"from", b"to", b"cc", b"subject", b"date", b"content-type", b"content-transfer-encoding")
+"""A signature covers the last header of a name, so a forger could add another one above it."""
 
 
 class Unverified(Exception):
     """A mail does not speak for its sender. The text says why."""
 
 
+class Signed(NamedTuple):
+    """What identifies a verified mail."""
+
+    fingerprint: str
+    """The same in every copy that verifies."""
+    date_s: float
+    """In Unix seconds."""
+
+
 def claimed_sender(raw: bytes) -> str:
     """Return the one From address in lower case, or "" if the headers are malformed or ambiguous."""
     import dkim
 
-    if not (head := _HEAD.match(raw, 0, HEAD_BYTES_MAX)):
+    head = _HEAD.match(raw, 0, HEAD_BYTES_MAX)
+    if head is None:
         return ""
-    headers = [(name.lower(), value) for name, value in dkim.rfc822_parse(head[0])[0]]
-    names, sender = [name for name, _ in headers], _FROM.fullmatch(dict(headers).get(b"from", b"").strip())
-    return sender[2].decode().lower() if sender and all(names.count(each) <= 1 for each in _SINGLE) else ""
+    fields, _ = dkim.rfc822_parse(head[0])
+    names = [name.lower() for name, _ in fields]
+    if any(names.count(name) > 1 for name in _SINGLE):
+        return ""
+    headers = {name.lower(): value for name, value in fields}
+    sender = _FROM.fullmatch(headers.get(b"from", b"").strip())
+    return sender["address"].decode().lower() if sender else ""
 
 
-def verify(raw: bytes, recipient: str, resolver: Any = None) -> tuple[str, float]:
-    """Return a mail's fingerprint, which is the same in every copy that verifies, and its date in Unix seconds.
+def verify(raw: bytes, recipient: str, resolver: Any = None) -> Signed:
+    """Check that a mail was written by its `claimed_sender`, to the recipient.
 
     Raises:
         Unverified: It has no valid signature of its sender's own domain that covers what we rely on.
@@ -49,41 +64,70 @@ def verify(raw: bytes, recipient: str, resolver: Any = None) -> tuple[str, float
     """
     import dkim
 
-    if not (sender := claimed_sender(raw)):
+    sender = claimed_sender(raw)
+    if not sender:
         raise Unverified("its headers are malformed or ambiguous")
     verifier = dkim.DKIM(raw)
-    headers, body = {name.lower(): value for name, value in verifier.headers}, verifier.body
+    body = verifier.body
+    headers = {name.lower(): value for name, value in verifier.headers}
     signatures = [value for name, value in verifier.headers if name.lower() == b"dkim-signature"]
-    error: Exception = Unverified("no valid DKIM signature of its domain covers its body, date, subject and To or Cc")
+    dns_failure = None
     for index, signature in enumerate(signatures[:SIGNATURES_MAX]):
+        if len(signature) > SIGNATURE_BYTES_MAX:
+            continue
         try:
             tags = dkim.parse_tag_value(signature)
-            if len(signature) > SIGNATURE_BYTES_MAX or not _is_sufficient(tags, headers, sender, recipient):
+            if not _is_sufficient(tags, headers, sender=sender, recipient=recipient):
                 continue
-            # This does not change a relaxed hash, for which dkimpy needs quadratic time in a run of spaces.
-            verifier.body = re.sub(rb"[ \t]{2,}", b" ", body) if tags.get(b"c", b"").endswith(b"/relaxed") else body
+            # dkimpy needs quadratic time for a run of spaces in a relaxed body. Shortening runs keeps the hash.
+            is_body_relaxed = tags.get(b"c", b"").endswith(b"/relaxed")
+            verifier.body = re.sub(rb"[ \t]{2,}", b" ", body) if is_body_relaxed else body
             if verifier.verify(index, partial(_fetch_key, resolver)):
-                # Not the Message-ID, which many providers do not sign. A copy may differ in white space.
-                date, subject = headers[b"date"], headers.get(b"subject", b"")
-                content = b" ".join(each.translate(None, b" \t\r\n\v\f") for each in (date, subject, body))
-                return hashlib.sha256(content).hexdigest()[:32], utils.parsedate_to_datetime(date.decode()).timestamp()
-        except Exception as raised:  # Malformed input makes dkimpy raise many types.
-            error = raised if isinstance(raised, Outage) else error
-    raise error
+                return _identify(headers, body)
+        except Outage as error:  # A later signature may still be valid.
+            dns_failure = error
+        except Exception:  # Malformed input makes dkimpy raise many types.
+            continue
+    if dns_failure:
+        raise dns_failure
+    raise Unverified("no valid DKIM signature of its domain covers its body, date, subject and To or Cc")
 
 
-def _is_sufficient(tags: dict[bytes, bytes], headers: dict[bytes, bytes], sender: str, recipient: str) -> bool:
-    """Return whether a signature, if it is valid, shows that the sender wrote all of this to the recipient."""
-    signed = {name.strip().lower() for name in tags[b"h"].split(b":")} & headers.keys()
-    fields = [" ".join(headers[name].decode("ascii", "replace").split()) for name in signed & {b"to", b"cc"}]
-    return (
-        tags[b"d"].lower() == sender.partition("@")[2].encode()  # A parent domain could be a public suffix.
-        and tags[b"a"] == b"rsa-sha256"
-        and re.fullmatch(rb"[\w.-]+", tags[b"s"]) is not None
-        and b"l" not in tags  # It would let anybody append text.
-        and signed >= {b"from", b"date", b"subject"} & headers.keys()
-        and any(address.lower() == recipient.lower() for each in fields for _, address in utils.getaddresses([each]))
+def _identify(headers: dict[bytes, bytes], body: bytes) -> Signed:
+    # Not by the Message-ID, which many providers do not sign. A copy may differ in white space and still verify.
+    date = headers[b"date"]
+    subject = headers.get(b"subject", b"")
+    content = b" ".join(part.translate(None, b" \t\r\n\v\f") for part in (date, subject, body))
+    return Signed(
+        fingerprint=hashlib.sha256(content).hexdigest()[:32],
+        date_s=utils.parsedate_to_datetime(date.decode()).timestamp(),
     )
+
+
+def _is_sufficient(tags: dict[bytes, bytes], headers: dict[bytes, bytes], *, sender: str, recipient: str) -> bool:
+    """Return whether a signature, if it is valid, shows that the sender wrote all of this to the recipient.
+
+    The tags are those of RFC 6376, section 3.5.
+    """
+    sender_domain = sender.partition("@")[2].encode()
+    if tags[b"d"].lower() != sender_domain:  # Not even a parent domain, which could be a public suffix.
+        return False
+    if tags[b"a"] != b"rsa-sha256":
+        return False
+    if not re.fullmatch(rb"[\w.-]+", tags[b"s"]):  # The selector becomes part of a DNS name.
+        return False
+    if b"l" in tags:  # A limit on the signed length would let anybody append text.
+        return False
+    signed = {name.strip().lower() for name in tags[b"h"].split(b":")} & headers.keys()
+    relied_on = {b"from", b"date", b"subject"} & headers.keys()
+    if not relied_on <= signed:
+        return False
+    return any(recipient.lower() in _addresses(headers[name]) for name in signed & {b"to", b"cc"})
+
+
+def _addresses(header: bytes) -> list[str]:
+    unfolded = " ".join(header.decode("ascii", "replace").split())
+    return [address.lower() for _, address in utils.getaddresses([unfolded])]
 
 
 def _fetch_key(resolver: Any, name: bytes, timeout: float) -> bytes | None:
@@ -91,7 +135,8 @@ def _fetch_key(resolver: Any, name: bytes, timeout: float) -> bytes | None:
     from dns import resolver as dns
 
     try:
-        return b"".join((resolver or dns).resolve(name.decode(), "TXT", lifetime=timeout)[0].strings)
+        records = (resolver or dns).resolve(name.decode(), "TXT", lifetime=timeout)
+        return b"".join(records[0].strings)
     except (dns.NXDOMAIN, dns.NoAnswer):
         return None
     except (exception.Timeout, dns.NoNameservers, dns.NoResolverConfiguration) as error:

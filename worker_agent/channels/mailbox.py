@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from email import message_from_bytes, policy, utils
 from email.message import EmailMessage, Message
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from coordinator.common.model.options import DAY_S
@@ -28,6 +28,10 @@ from worker_agent.errors import Outage, PermanentError
 
 TIMEOUT_S = 30
 HEADER_CHARS_MAX = 4_000
+REFERENCES_MAX = 10
+"""A reply names the conversation's first message, and this many of the latest."""
+_MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
+_SMTP_LOGIN_CODES = (530, 534, 535)
 
 
 class LoginRefused(PermanentError):
@@ -38,7 +42,16 @@ class _BoundedHeaders(policy.Compat32):
     """Cuts long headers, which take quadratic time to parse. The default policy also raises on malformed ones."""
 
     def header_fetch_parse(self, name: str, value: str) -> str:
-        return " ".join(value[:HEADER_CHARS_MAX].encode(errors="surrogateescape").decode(errors="replace").split())
+        raw = value[:HEADER_CHARS_MAX].encode(errors="surrogateescape")
+        return " ".join(raw.decode(errors="replace").split())
+
+
+class MailFile(NamedTuple):
+    """An attachment."""
+
+    content: bytes
+    media_type: str
+    filename: str
 
 
 @dataclass
@@ -52,35 +65,43 @@ class Mail:
     """The Message-IDs of the conversation, ending with this message's own. Pass them to `send` to reply."""
     is_automatic: bool = False
     """Whether it is a bounce, an automatic reply or from a list. Answering it could start a loop."""
-    attachments: list[tuple[bytes, str, str]] = field(default_factory=list)
-    """The content, media type and name of each file."""
+    attachments: list[MailFile] = field(default_factory=list)
 
     @classmethod
     def parse(cls, raw: bytes) -> Mail:
         """Parse as much of a message as is well formed. Never raises."""
-        mail, texts = cls(), dict[str, list[str]]()
+        mail = cls()
+        texts: dict[str, list[str]] = {"text/plain": [], "text/html": []}
         with suppress(Exception):  # The standard parser raises many types, even RecursionError.
             message = message_from_bytes(raw, policy=_BoundedHeaders())
-            mail.is_automatic = (
-                not message.get("Auto-Submitted", "no").lower().startswith("no")
-                or message.get("Precedence", "").lower() in ("bulk", "junk", "list", "auto_reply")
-                or any(name in message for name in ("List-Id", "X-Autoreply", "X-Autorespond"))
-                or message["Return-Path"] == "<>"
-                or message.get_content_type() == "multipart/report"
-            )
-            mail.sender = utils.parseaddr(message.get("From", ""))[1]
+            mail.is_automatic = _is_automatic(message)
+            _, mail.sender = utils.parseaddr(message.get("From", ""))
             mail.subject = _decode_header(message.get("Subject", ""))
-            ids = f"{message['References'] or message['In-Reply-To']} {message['Message-ID']}"
-            mail.references = re.findall(r"<[!-;=?-~]{1,900}>", ids)
+            earlier_ids = message["References"] or message["In-Reply-To"]
+            mail.references = _MESSAGE_ID.findall(f"{earlier_ids} {message['Message-ID']}")
             for part in message.walk():
-                if isinstance(data := part.get_payload(decode=True), bytes):
-                    name, media_type = _decode_header(part.get_filename("")), part.get_content_type()
-                    if name or media_type not in ("text/plain", "text/html"):
-                        mail.attachments.append((data, media_type, name))
-                    else:
-                        texts.setdefault(media_type, []).append(_decode_text(part, data))
-        mail.text = "\n".join(texts.get("text/plain") or map(_strip_tags, texts.get("text/html", []))).strip()
+                content = part.get_payload(decode=True)
+                if not isinstance(content, bytes):  # It only contains other parts.
+                    continue
+                filename = _decode_header(part.get_filename(""))
+                media_type = part.get_content_type()
+                if media_type in texts and not filename:
+                    texts[media_type].append(_decode_text(part, content))
+                else:
+                    mail.attachments.append(MailFile(content, media_type, filename))
+        paragraphs = texts["text/plain"] or [_strip_tags(markup) for markup in texts["text/html"]]
+        mail.text = "\n".join(paragraphs).strip()
         return mail
+
+
+def _is_automatic(message: Message) -> bool:
+    return (
+        not message.get("Auto-Submitted", "no").lower().startswith("no")
+        or message.get("Precedence", "").lower() in ("bulk", "junk", "list", "auto_reply")
+        or any(name in message for name in ("List-Id", "X-Autoreply", "X-Autorespond"))
+        or message["Return-Path"] == "<>"
+        or message.get_content_type() == "multipart/report"
+    )
 
 
 def _decode_header(value: str) -> str:
@@ -103,9 +124,14 @@ def _decode_text(part: Message, data: bytes) -> str:
 def _strip_tags(markup: str) -> str:
     """Convert HTML to text, in which a quotation starts with ">"."""
     markup = re.sub(r"(?is)<(style|script)\b.*?(</\1>|\Z)", "", markup)
-    markup = re.sub(r"(?i)<(br|/p|/div|/tr|/li)\b[^<>]*>", "\n", " ".join(markup.split()))
-    markup = re.sub(r"(?is)<blockquote\b.*?(</blockquote>|\Z)", lambda m: f"\n{m[0]}".replace("\n", "\n> "), markup)
+    markup = " ".join(markup.split())  # Only tags break lines.
+    markup = re.sub(r"(?i)<(br|/p|/div|/tr|/li)\b[^<>]*>", "\n", markup)
+    markup = re.sub(r"(?is)<blockquote\b.*?(</blockquote>|\Z)", _quote, markup)
     return html.unescape(re.sub(r"<[^<>]*>", "", markup))
+
+
+def _quote(block: re.Match[str]) -> str:
+    return "".join(f"\n> {line}" for line in block[0].split("\n"))
 
 
 @dataclass(frozen=True)
@@ -128,7 +154,7 @@ class Mailbox:
     """The CA of a private server."""
 
     def __post_init__(self) -> None:
-        if not re.fullmatch(r"imaps://[^@/ ]+ smtps?://[^@/ ]+", f"{self.imap} {self.smtp}"):
+        if not re.fullmatch(r"imaps://[^@/ ]+", self.imap) or not re.fullmatch(r"smtps?://[^@/ ]+", self.smtp):
             raise ValueError("invalid mail server; write imaps://HOST[:PORT], and smtps:// or smtp://HOST[:PORT]")
         if not self.password.isascii():  # The libraries' own error would hold the password, and be recorded.
             raise LoginRefused(f"the password of {self.address} is not ASCII; look for a pasted non-breaking space")
@@ -136,14 +162,16 @@ class Mailbox:
     def fetch(self, cursor: str = "", *, count_max: int = 20, bytes_max: int = 1_000_000) -> tuple[list[bytes], str]:
         """Return the next messages, each cut off at `bytes_max`, and the next cursor. See `Inbox.search`."""
         with self.inbox() as inbox:
-            ids, cursor = inbox.search(cursor, count_max)
-            return [raw for each in ids if (raw := inbox.read(each, bytes_max))], cursor
+            mail_ids, next_cursor = inbox.search(cursor, count_max)
+            messages = [inbox.read(mail_id, bytes_max) for mail_id in mail_ids]
+        return [raw for raw in messages if raw], next_cursor
 
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:
         """Connect to the inbox."""
         with self._translate_errors(self.imap):
-            url, tls = urlsplit(self.imap), ssl.create_default_context(cafile=self.ca_file)
+            url = urlsplit(self.imap)
+            tls = ssl.create_default_context(cafile=self.ca_file)
             imap = imaplib.IMAP4_SSL(url.hostname or "", url.port or 993, ssl_context=tls, timeout=TIMEOUT_S)
             try:
                 imap.login(self.username or self.address, self.password)
@@ -172,46 +200,76 @@ class Mailbox:
             is_automatic: Tells other programs not to answer.
         """
         message = EmailMessage(policy.SMTP.clone(cte_type="7bit", refold_source="none"))
-        message["From"], message["To"], message["Subject"] = self.address, _one_line(to), _one_line(subject)
+        message["From"] = self.address
+        message["To"] = _one_line(to)
+        message["Subject"] = _one_line(subject)
         message["Date"] = utils.formatdate(usegmt=True)
-        message_id = f"<{hashlib.sha256(key.encode()).hexdigest()[:32]}@{self.address.rpartition('@')[2]}>"
-        # Set raw, because folding would encode a long id, which breaks threading.
-        message.set_raw("Message-ID", message_id)
-        if ids := " ".join(references).split():
-            message.set_raw("In-Reply-To", ids[-1])
-            message.set_raw("References", "\n ".join([ids[0], *ids[1:][-10:]]))
+        domain = self.address.rpartition("@")[2]
+        message_id = f"<{hashlib.sha256(key.encode()).hexdigest()[:32]}@{domain}>"
+        _set_ids(message, message_id, references)
         if is_automatic:
-            message["Auto-Submitted"], message["X-Auto-Response-Suppress"] = "auto-replied", "All"
+            message["Auto-Submitted"] = "auto-replied"
+            message["X-Auto-Response-Suppress"] = "All"
         message.set_content(text)
-        for content, media_type, name in files:
-            kind = re.match(r"(?!multipart/|message/)([\w.+-]+)/([\w.+-]+)", media_type, re.ASCII)
-            types = kind.groups() if kind else ("application", "octet-stream")
-            message.add_attachment(content, *types, filename=_one_line(name) or "file")
+        for file in files:
+            _attach(message, MailFile(*file))
         with self._translate_errors(self.smtp):
-            url, tls = urlsplit(self.smtp), ssl.create_default_context(cafile=self.ca_file)
-            if url.scheme == "smtps":
-                smtp: smtplib.SMTP = smtplib.SMTP_SSL(
-                    url.hostname or "", url.port or 465, timeout=TIMEOUT_S, context=tls
-                )
-            else:
-                smtp = smtplib.SMTP(url.hostname or "", url.port or 587, timeout=TIMEOUT_S)
-            with closing(smtp):  # Without QUIT, whose failure would have an accepted message sent again.
-                if url.scheme == "smtp":
-                    smtp.starttls(context=tls)
-                smtp.login(self.username or self.address, self.password)
-                smtp.send_message(message)
+            self._transmit(message)
         return message_id
+
+    def _transmit(self, message: EmailMessage) -> None:
+        url = urlsplit(self.smtp)
+        host = url.hostname or ""
+        tls = ssl.create_default_context(cafile=self.ca_file)
+        uses_starttls = url.scheme == "smtp"
+        if uses_starttls:
+            smtp = smtplib.SMTP(host, url.port or 587, timeout=TIMEOUT_S)
+        else:
+            smtp = smtplib.SMTP_SSL(host, url.port or 465, timeout=TIMEOUT_S, context=tls)
+        with closing(smtp):  # Without QUIT, whose failure would have an accepted message sent again.
+            if uses_starttls:
+                smtp.starttls(context=tls)
+            smtp.login(self.username or self.address, self.password)
+            smtp.send_message(message)
 
     @contextmanager
     def _translate_errors(self, server: str) -> Iterator[None]:
         try:
             yield
-        except (OSError, imaplib.IMAP4.error) as error:
-            codes = [code for code, _ in getattr(error, "recipients", {}).values()] or [getattr(error, "smtp_code", 0)]
+        except (OSError, imaplib.IMAP4.error) as error:  # An SMTPException is an OSError.
+            code = _smtp_code(error)
             problem = f"{server} failed for {self.address}: {error}"
-            if min(codes) in (530, 534, 535) or "AUTHENTICATIONFAILED" in problem:
+            if code in _SMTP_LOGIN_CODES or "AUTHENTICATIONFAILED" in problem:
                 raise LoginRefused(problem) from None
-            raise (PermanentError if min(codes) >= 500 else Outage)(problem) from None
+            if code >= 500:
+                raise PermanentError(problem) from None
+            raise Outage(problem) from None
+
+
+def _set_ids(message: EmailMessage, message_id: str, references: Sequence[str]) -> None:
+    # Set raw, because folding would encode a long id, which breaks threading.
+    message.set_raw("Message-ID", message_id)
+    earlier_ids = " ".join(references).split()  # Without line breaks, which could add headers.
+    if earlier_ids:
+        first, *later = earlier_ids
+        message.set_raw("In-Reply-To", earlier_ids[-1])
+        message.set_raw("References", "\n ".join([first, *later[-REFERENCES_MAX:]]))
+
+
+def _attach(message: EmailMessage, file: MailFile) -> None:
+    # The content of a multipart or message type would have to be parsed, so it is sent as opaque bytes.
+    media_type = re.match(r"(?!multipart/|message/)([\w.+-]+)/([\w.+-]+)", file.media_type, re.ASCII)
+    maintype, subtype = media_type.groups() if media_type else ("application", "octet-stream")
+    message.add_attachment(file.content, maintype, subtype, filename=_one_line(file.filename) or "file")
+
+
+def _smtp_code(error: Exception) -> int:
+    """Return the SMTP reply code of an error, or 0. Of several recipients' codes, return the least severe."""
+    if isinstance(error, smtplib.SMTPRecipientsRefused):
+        return min((code for code, _ in error.recipients.values()), default=0)
+    if isinstance(error, smtplib.SMTPResponseException):
+        return error.smtp_code
+    return 0
 
 
 class Inbox:
@@ -219,29 +277,42 @@ class Inbox:
 
     def __init__(self, imap: imaplib.IMAP4) -> None:
         self._imap = imap
-        self._check(*imap.select(readonly=True))
-        self._prefix = f"{int(imap.response('UIDVALIDITY')[1][0])}:"
+        self._data_of(imap.select(readonly=True))
+        self._prefix = f"{self._announced('UIDVALIDITY')}:"
 
     def search(self, cursor: str, count_max: int) -> tuple[list[str], str]:
         """Return the ids after a cursor, and the next cursor. If it is empty or outdated, start at yesterday."""
-        last = int(cursor.removeprefix(self._prefix)) if cursor.startswith(self._prefix) else 0
-        query = f"UID {last + 1}:*"  # This also matches the newest message, however old.
-        if not cursor.startswith(self._prefix):
-            query = "SINCE " + imaplib.Time2Internaldate(time.time() - DAY_S)[1:12]
-        found = map(int, (self._check(*self._imap.uid("SEARCH", query))[0] or b"").split())
-        ids = [f"{self._prefix}{uid}" for uid in sorted(found) if uid > last][:count_max]
-        return ids, ids[-1] if ids else f"{self._prefix}{last or int(self._imap.response('UIDNEXT')[1][0]) - 1}"
+        if cursor.startswith(self._prefix):
+            last_uid = int(cursor.removeprefix(self._prefix))
+            query = f"UID {last_uid + 1}:*"  # This also matches the newest message, however old.
+        else:
+            last_uid = 0
+            yesterday = imaplib.Time2Internaldate(time.time() - DAY_S)  # Such as '"01-Jan-2026 12:00:00 +0000"'.
+            query = f"SINCE {yesterday[1:12]}"
+        matches = self._data_of(self._imap.uid("SEARCH", query))[0] or b""
+        new_uids = sorted(uid for uid in map(int, matches.split()) if uid > last_uid)[:count_max]
+        if new_uids:
+            last_uid = new_uids[-1]
+        elif not last_uid:  # Everything in the inbox is older than yesterday.
+            last_uid = self._announced("UIDNEXT") - 1
+        return [f"{self._prefix}{uid}" for uid in new_uids], f"{self._prefix}{last_uid}"
 
     def read(self, mail_id: str, bytes_max: int) -> bytes:
         """Return the start of a message, or nothing if it is gone."""
         if not mail_id.startswith(self._prefix):
             return b""
-        parts = self._check(
-            *self._imap.uid("FETCH", mail_id.removeprefix(self._prefix), f"(BODY.PEEK[]<0.{bytes_max}>)")
-        )
+        uid = mail_id.removeprefix(self._prefix)
+        parts = self._data_of(self._imap.uid("FETCH", uid, f"(BODY.PEEK[]<0.{bytes_max}>)"))
+        # imaplib returns content as (envelope, bytes), between plain bytes for the rest of the response.
         return b"".join(part[1] for part in parts if isinstance(part, tuple))
 
-    def _check(self, status: str, data: list[Any]) -> list[Any]:
+    def _announced(self, name: str) -> int:
+        """Return a number that the server sent when the inbox was selected."""
+        _, values = self._imap.response(name)
+        return int(values[0])
+
+    def _data_of(self, response: tuple[str, list[Any]]) -> list[Any]:
+        status, data = response
         if status != "OK":
             raise self._imap.error(f"{status} {data}")
         return data

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from coordinator.api.records import ThreadEvent
 from coordinator.features.threads.calls import File
 
-LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
-ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
 """The room that a message leaves for saying how to answer it."""
 
@@ -56,6 +56,26 @@ class Outgoing:
     """Those of the user's latest message in this channel."""
 
 
+@dataclass(frozen=True)
+class Answer:
+    """A user's reply to an approval, such as "yes 123456"."""
+
+    is_yes: bool
+    code: str
+
+
+def find_link_code(text: str) -> str:
+    """Return the link code that is a message's first line, in lower case, or ""."""
+    match = _LINK_CODE.match(text)
+    return match[1].lower() if match else ""
+
+
+def find_answer(text: str) -> Answer | None:
+    """Return the answer that is a message's first line, if any."""
+    match = _ANSWER.match(text)
+    return Answer(is_yes=match[1].lower() == "yes", code=match[2]) if match else None
+
+
 def answer_code(secret: str, approval_id: str, digits: int) -> str:
     """Return the number that ties an answer to one approval. Only who has received the question knows it."""
     number = int.from_bytes(hmac.digest(secret.encode(), approval_id.encode(), "sha256"))
@@ -65,19 +85,32 @@ def answer_code(secret: str, approval_id: str, digits: int) -> str:
 def text_of(event: ThreadEvent) -> str:
     """Return what to tell the user of a message, an approval or the end of a failed turn."""
     if event.type == "approval":
-        calls = (f"Allow {each.name}({each.arguments})?" for each in event.tool_calls)
-        return "\n".join(filter(None, [event.text.strip(), *calls])) or f"Allow {event.signal}?"
-    return f"Sorry, {event.text}." if event.error_code in ("internal_error", "expired") else event.text
+        lines = [event.text.strip()] if event.text.strip() else []
+        lines += [f"Allow {call.name}({call.arguments})?" for call in event.tool_calls]
+        return "\n".join(lines) or f"Allow {event.signal}?"
+    if event.error_code in ("internal_error", "expired"):  # The cluster's texts for these are not whole sentences.
+        return f"Sorry, {event.text}."
+    return event.text
 
 
 def split(text: str, chars_max: int) -> list[str]:
-    """Divide a text, if possible between paragraphs, lines or words. Providers count UTF-16 units."""
+    """Divide a text into parts of at most `chars_max` UTF-16 units, which is how providers count."""
     parts = []
-    while text := text.strip():
-        part = text[:chars_max].encode("utf-16-le")[: 2 * chars_max].decode("utf-16-le", "ignore")
-        if len(part) < len(text):
-            ends = (part.rfind(each, len(part) // 2) for each in ("\n\n", "\n", " "))
-            part = part[: next((end for end in ends if end > 0), None)]
+    rest = text.strip()
+    while rest:
+        # A character that needs two units is dropped if the limit falls between them.
+        part = rest[:chars_max].encode("utf-16-le")[: 2 * chars_max].decode("utf-16-le", "ignore")
+        if len(part) < len(rest):
+            part = _cut_at_break(part)
         parts.append(part.rstrip())
-        text = text[len(part) :]
+        rest = rest[len(part) :].strip()
     return parts
+
+
+def _cut_at_break(part: str) -> str:
+    """Shorten a part to the end of a paragraph, or else of a line or a word, if there is one in its second half."""
+    for separator in ("\n\n", "\n", " "):
+        end = part.rfind(separator, len(part) // 2)
+        if end > 0:
+            return part[:end]
+    return part

@@ -25,6 +25,13 @@ _MEDIA_TYPES = {
     "document": "application/octet-stream",
 }
 """The default for each kind of attachment."""
+_SEND_METHODS = {
+    "audio/ogg": "send_voice",
+    "audio/mpeg": "send_voice",
+    "image/jpeg": "send_photo",
+    "image/png": "send_photo",
+}
+"""A file of any other type is sent as a document."""
 
 
 class Telegram(WebhookChannel):
@@ -58,7 +65,8 @@ class Telegram(WebhookChannel):
             )
         vars(apihelper).update(API_URL=api_url + "/bot{0}/{1}", FILE_URL=api_url + "/file/bot{0}/{1}")
         self._bot: Any = TeleBot(token, threaded=False)
-        self._secret, self._url = secret, url.rstrip("/")
+        self._secret = secret
+        self._url = url.rstrip("/")
 
     async def verify(self, request: WebhookRequest) -> str:
         """See `Verifier.verify`."""
@@ -69,20 +77,16 @@ class Telegram(WebhookChannel):
 
     def parse(self, request: WebhookRequest) -> Incoming | None:
         """See `WebhookChannel.parse`."""
-        press = request.json().get("callback_query")
-        message = (press or request.json()).get("message") or {}
-        sender = (press or message).get("from", {}).get("id")
-        if sender is None or message.get("chat", {}).get("id") != sender:  # Only a private chat has its user's id.
-            return None
+        update = request.json()
+        press = update.get("callback_query")
         if press:
-            return Incoming(request.id, str(sender), press.get("data", ""))
-        media = []
-        for kind in filter(message.get, _MEDIA_TYPES):
-            file = message[kind][-1] if kind == "photo" else message[kind]  # The last size is the largest.
-            media.append(Media(file["file_id"], file.get("mime_type", _MEDIA_TYPES[kind]), file.get("file_name", "")))
-        text = (message.get("text") or message.get("caption", "")).removeprefix("/start ")
-        # What the user forwards is somebody else's text, so it must not count as a code or an answer.
-        return Incoming(request.id, str(sender), "[Forwarded] " * ("forward_origin" in message) + text, media)
+            sender = _private_sender(press, press.get("message") or {})
+            return Incoming(request.id, sender, text=press.get("data", "")) if sender else None
+        message = update.get("message") or {}
+        sender = _private_sender(message, message)
+        if sender is None:
+            return None
+        return Incoming(request.id, sender, text=_text_of(message), media=_media_of(message))
 
     def reply(self, request: WebhookRequest, outcome: Outcome) -> Reply:
         """See `App.webhook`."""
@@ -92,9 +96,9 @@ class Telegram(WebhookChannel):
 
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
-        if file := message.file:
-            methods = {"audio/ogg": "voice", "audio/mpeg": "voice", "image/jpeg": "photo", "image/png": "photo"}
-            method = getattr(self._bot, "send_" + methods.get(file.media_type, "document"))
+        file = message.file
+        if file:
+            method = getattr(self._bot, _SEND_METHODS.get(file.media_type, "send_document"))
             await self._call(method, message.address, (file.filename or "file", file.content))
             return
         row = [{"text": label, "callback_data": text} for label, text in message.answers.items()]
@@ -110,7 +114,8 @@ class Telegram(WebhookChannel):
         """See `Channel.invite`."""
         if self._url:
             await self._call(self._bot.set_webhook, f"{self._url}/channels/{self.name}", secret_token=self._secret)
-        return f"Open https://t.me/{(await self._call(self._bot.get_me)).username}?start={code}"
+        bot = await self._call(self._bot.get_me)
+        return f"Open https://t.me/{bot.username}?start={code}"
 
     async def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         from telebot.apihelper import ApiTelegramException
@@ -121,4 +126,33 @@ class Telegram(WebhookChannel):
             problem = f"Telegram has answered {error.error_code}: {error.description}"
             if error.error_code in (400, 403, 413):
                 raise PermanentError(problem) from None
-            raise Outage(problem, error.result_json.get("parameters", {}).get("retry_after", 0)) from None
+            retry_after_s = error.result_json.get("parameters", {}).get("retry_after", 0)
+            raise Outage(problem, retry_after_s) from None
+
+
+def _private_sender(event: dict[str, Any], message: dict[str, Any]) -> str | None:
+    """Return who sent a message or pressed one of its buttons, or None unless that was in a private chat."""
+    sender = event.get("from", {}).get("id")
+    chat = message.get("chat", {}).get("id")
+    is_private = sender is not None and chat == sender  # Only a private chat has its user's id.
+    return str(sender) if is_private else None
+
+
+def _text_of(message: dict[str, Any]) -> str:
+    text: str = message.get("text") or message.get("caption", "")
+    text = text.removeprefix("/start ")  # Opening an invitation sends "/start CODE".
+    if "forward_origin" in message:  # It is somebody else's text, so it must not count as a code or an answer.
+        return f"[Forwarded] {text}"
+    return text
+
+
+def _media_of(message: dict[str, Any]) -> list[Media]:
+    media = []
+    for kind, default_type in _MEDIA_TYPES.items():
+        file = message.get(kind)
+        if not file:
+            continue
+        if kind == "photo":  # A photo comes in several sizes, of which the last is the largest.
+            file = file[-1]
+        media.append(Media(file["file_id"], file.get("mime_type", default_type), file.get("file_name", "")))
+    return media

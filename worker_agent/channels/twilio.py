@@ -42,7 +42,8 @@ class Twilio(WebhookChannel):
 
         self._client = Client(account_sid, auth_token, http_client=TwilioHttpClient(timeout=TIMEOUT_S))
         self._client.api.base_url = api_url
-        self._number, self._messages_url = number, f"{api_url}/2010-04-01/Accounts/{account_sid}/Messages/"
+        self._number = number
+        self._messages_url = f"{api_url}/2010-04-01/Accounts/{account_sid}/Messages/"
 
     async def verify(self, request: webhooks.WebhookRequest) -> str:
         """See `Verifier.verify`."""
@@ -50,12 +51,15 @@ class Twilio(WebhookChannel):
 
     def parse(self, request: webhooks.WebhookRequest) -> Incoming | None:
         """See `WebhookChannel.parse`."""
-        if not (form := request.form).keys() >= {"From", "Body", "MessageSid"}:
+        form = request.form
+        if not {"From", "Body", "MessageSid"} <= form.keys():  # It is not a message, but a status callback for example.
             return None
-        files = ((form.get(f"MediaUrl{n}"), form.get(f"MediaContentType{n}", "")) for n in range(ATTACHMENTS_MAX))
-        return Incoming(
-            form["MessageSid"], form["From"], form["Body"], [Media(url, kind) for url, kind in files if url]
-        )
+        media = []
+        for number in range(ATTACHMENTS_MAX):
+            url = form.get(f"MediaUrl{number}")
+            if url:
+                media.append(Media(url, form.get(f"MediaContentType{number}", "")))
+        return Incoming(id=form["MessageSid"], address=form["From"], text=form["Body"], media=media)
 
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
@@ -67,18 +71,22 @@ class Twilio(WebhookChannel):
             )
         except TwilioRestException as error:
             problem = f"Twilio has answered {error.status} with error {error.code}"
-            raise (PermanentError if error.status == 400 else Outage)(problem) from None
+            if error.status == 400:
+                raise PermanentError(problem) from None
+            raise Outage(problem) from None
 
     async def download(self, media: Media) -> bytes:
         """See `Channel.download`."""
-        if not re.fullmatch(re.escape(self._messages_url) + r"\w+/Media/\w+", media.source):  # It gets the token.
+        # The request carries the account's token, so it must not go to any other address.
+        if not re.fullmatch(re.escape(self._messages_url) + r"\w+/Media/\w+", media.source):
             raise PermanentError("the file is not in the Twilio account")
-        session, auth = self._client.http_client.session, self._client.auth
-        response = await asyncio.to_thread(session.get, media.source, auth=auth, timeout=TIMEOUT_S)
+        session = self._client.http_client.session
+        response = await asyncio.to_thread(session.get, media.source, auth=self._client.auth, timeout=TIMEOUT_S)
         if not response.ok:
-            raise (PermanentError if response.status_code == 404 else Outage)(
-                f"Twilio has answered {response.status_code}"
-            )
+            problem = f"Twilio has answered {response.status_code}"
+            if response.status_code == 404:
+                raise PermanentError(problem)
+            raise Outage(problem)
         return bytes(response.content)
 
     async def invite(self, code: str) -> str:

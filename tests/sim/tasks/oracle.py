@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1.journal_pb2 import JournalBatch, TaskRow, TaskTotals
 from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.api.v1.state_pb2 import LogRange, ReadRequest
-from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
+from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskInfo
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.keys import GENERATION_KEY, TIMER_PREFIX
 from coordinator.features.tasks.model import FINAL_STATES, state_name
@@ -131,7 +131,7 @@ class Oracle:
             assert known.row.attempt_id == held.id, f"an attempt of {task_id} starts step {key} after its end"
             assert (task_id, key) not in self.acked, f"step {key} of {task_id} runs again"
 
-    def on_outcome(self, task_id: str, outcome: TaskInfo) -> None:
+    def on_outcome(self, task_id: str, outcome: Task | TaskInfo) -> None:
         """Check that an outcome was durable before anyone got it."""
         known = self.stages(task_id)[-1]
         assert known.is_erased or outcome.state == known.row.task.state, f"the outcome of {task_id} is not stored"

@@ -83,7 +83,7 @@ async def test_codes_expire_and_strangers_leave_no_state(pigeon: Pigeon) -> None
     await pigeon.tester.advance(601)
     for text in (code, "hello"):
         assert await pigeon.say(text, "stranger") == []
-    assert [user for user, _ in pigeon.directory()] == ["ann"]
+    assert [entry["user"] for entry in pigeon.directory()] == ["ann"]
     await pigeon.tester.run("channels.pigeon.unlink", user="ann")
     await pigeon.tester.advance(1)
     assert pigeon.directory() == []

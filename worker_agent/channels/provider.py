@@ -1,0 +1,39 @@
+"""What a channel's tasks need from the channel: the calls to its messaging service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from worker_agent.channels.model import Media, Outgoing
+from worker_agent.errors import Outage, PermanentError
+
+
+class Provider(Protocol):
+    """The part of `Channel` that its tasks call. The members are documented there."""
+
+    name: str
+    text_chars_max: int
+    has_buttons: bool
+    answer_code_digits: int
+
+    async def send(self, message: Outgoing) -> None:
+        """Return once the provider has accepted a message."""
+
+    async def download(self, media: Media) -> bytes:
+        """Return the content of an attachment."""
+
+    async def invite(self, code: str) -> str:
+        """Return what a user must do to link an address."""
+
+
+@contextmanager
+def unknown_errors_as_outages(provider: Provider) -> Iterator[None]:
+    """Turn any error of a call to the provider into an Outage, unless it is a PermanentError."""
+    try:
+        yield
+    except (PermanentError, Outage):
+        raise
+    except Exception as error:  # Keep only the type, because the text may have a URL with a token.
+        raise Outage(f"channel {provider.name} has raised {type(error).__name__}") from None
