@@ -9,6 +9,7 @@ import tempfile
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -55,6 +56,8 @@ from worker_agent.tasks.owner import queries, threads
 from worker_agent.tasks.owner.rows import Home
 from worker_agent.testing.attempt import MemoryAttempt
 from worker_agent.testing.cluster import MemoryCluster
+from worker_agent.testing.stand_in.model import StandInModel
+from worker_agent.testing.stand_in.redirect import redirected_to
 from worker_agent.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
 
 
@@ -71,16 +74,24 @@ class AppTester:
     A handler that succeeds after it used steps or children is replayed once from its journal, and `run` raises
     NonDeterministic if it then makes other calls. The replay runs no step and changes nothing in the tester, but it
     does repeat the code outside steps. `replay=False` turns it off. Batch handlers are not replayed.
+
+    With a `model`, the model calls of `ctx.llm` and of other clients go to that stand-in during `async with`.
     """
 
     _cluster_type, _attempt_type = MemoryCluster, MemoryAttempt
 
-    def __init__(self, app: App, config: ClusterConfig | None = None, *, replay: bool = True) -> None:
+    def __init__(
+        self, app: App, config: ClusterConfig | None = None, *, replay: bool = True, model: StandInModel | None = None
+    ) -> None:
         self._app = app
+        self._model = model
+        self._redirection = ExitStack()
         self._replays = replay
         directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
         weakref.finalize(self, remove_tree, directory)
         config = config or ClusterConfig()
+        if model is not None:
+            config = replace(config, llm=replace(config.llm, base_url="", api_key="", api_key_file=""))
         self._settings = SdkSettings.from_config(config, directory)
         self._runner = Runner(app, self._settings)
         self._sandboxes = Sandboxes(self._settings.sandbox)
@@ -118,13 +129,18 @@ class AppTester:
         return list(self._output.values())
 
     async def __aenter__(self) -> Self:
-        await self._runner.start()
+        with ExitStack() as redirection:
+            if self._model is not None:
+                redirection.enter_context(redirected_to(self._model))
+            await self._runner.start()
+            self._redirection = redirection.pop_all()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        self._cluster.offer(slots=0)
-        await self._stop(lambda _: True, "the tester was closed")
-        await self._runner.close()
+        with self._redirection:
+            self._cluster.offer(slots=0)
+            await self._stop(lambda _: True, "the tester was closed")
+            await self._runner.close()
 
     async def run(
         self,

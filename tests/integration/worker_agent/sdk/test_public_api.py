@@ -27,7 +27,7 @@ SDK = {
     "worker_agent.sdk.llm": "Llm BlockingLlm",
     "worker_agent.sdk.quota": "Quota Reservation BlockingQuota",
     "worker_agent.sdk.state": "State BlockingState",
-    "worker_agent.testing": "AppTester",
+    "worker_agent.testing": "",
     "worker_agent.webhooks": "",
 }
 """The public names of modules in `worker_agent`. By default, those in `__all__`."""

@@ -1,0 +1,1 @@
+"""The providers' APIs. Each has a parser with its refusals, and a renderer."""

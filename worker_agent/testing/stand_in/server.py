@@ -1,0 +1,204 @@
+"""Serve the APIs over HTTP, and carry out the script's faults."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+from aiohttp import web
+
+from worker_agent.testing.stand_in.answer import Answer, generate
+from worker_agent.testing.stand_in.apis import chat
+from worker_agent.testing.stand_in.apis.base import Api, Event, Received
+from worker_agent.testing.stand_in.apis.gemini import GeminiApi
+from worker_agent.testing.stand_in.apis.messages import MessagesApi
+from worker_agent.testing.stand_in.apis.responses import ResponsesApi
+from worker_agent.testing.stand_in.cache import PrefixCache
+from worker_agent.testing.stand_in.request import ModelRequest, Refusal
+from worker_agent.testing.stand_in.script import HttpError, ModelReply
+
+_BODY_BYTES_MAX = 2**28
+_FAILURE = "The stand-in model was told to fail."
+_TOKEN_COUNTS = {"/count_tokens": "input_tokens", "/input_tokens": "input_tokens", ":countTokens": "totalTokens"}
+"""The field of the result, by the end of a path that only counts tokens."""
+
+_log = logging.getLogger(__name__)
+
+
+class Server:
+    """Answers HTTP requests on the current event loop."""
+
+    def __init__(
+        self,
+        next_reply: Callable[[ModelRequest], ModelReply | HttpError],
+        *,
+        context_tokens: int,
+        api_key: str = "",
+        word_delay_s: float = 0.0,
+    ) -> None:
+        self.context_tokens = context_tokens
+        self.refusals: list[str] = []
+        self._next_reply = next_reply
+        self._api_key = api_key
+        self._word_delay_s = word_delay_s
+        self._cache = PrefixCache()
+        self._chat = chat.ChatApi()
+        responses = ResponsesApi()
+        messages = MessagesApi()
+        gemini = GeminiApi()
+        self._apis: dict[str, Api] = {
+            "/chat/completions": self._chat,
+            "/completions": chat.CompletionsApi(),
+            "/responses": responses,
+            "/responses/input_tokens": responses,
+            "/v1/messages": messages,
+            "/v1/messages/count_tokens": messages,
+            ":generateContent": gemini,
+            ":streamGenerateContent": gemini,
+            ":countTokens": gemini,
+        }
+
+    @asynccontextmanager
+    async def serving(self, listener: socket.socket) -> AsyncIterator[None]:
+        """Accept connections until the block ends."""
+        server = web.Server(self.respond, handler_cancellation=True, access_log=None)
+        runner = web.ServerRunner(server, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.SockSite(runner, listener).start()
+        try:
+            yield
+        finally:
+            await runner.cleanup()
+
+    def find_api(self, path: str) -> Api | None:
+        """Return the API that serves a path."""
+        return next((api for ending, api in self._apis.items() if path.endswith(ending)), None)
+
+    async def respond(self, http: web.BaseRequest) -> web.StreamResponse:
+        """Answer one request."""
+        api = self.find_api(http.path)
+        if api is None or http.method != "POST":
+            unknown = Refusal(f"The stand-in model does not serve {http.method} {http.path}.", status=404)
+            return self._refuse(self._chat, unknown)
+        try:
+            request = self._accept(api, http, await http.clone(client_max_size=_BODY_BYTES_MAX).read())
+            for ending, field in _TOKEN_COUNTS.items():
+                if http.path.endswith(ending):
+                    return _closing(web.json_response({field: request.input_tokens}))
+            if request.input_tokens > self.context_tokens:
+                raise api.too_long(request.input_tokens, self.context_tokens)
+        except Refusal as refusal:
+            return self._refuse(api, refusal)
+        try:
+            return await self.reply(http, api, request)
+        except ConnectionError:  # The client has left.
+            raise asyncio.CancelledError from None
+        except Exception as error:
+            # A status of 500 would look like an outage, for which a task waits.
+            _log.exception("the stand-in model's script failed")
+            return self._refuse(api, Refusal(f"The stand-in model's script failed: {error!r}"))
+
+    async def reply(self, http: web.BaseRequest, api: Api, request: ModelRequest) -> web.StreamResponse:
+        """Answer a request that has passed the checks."""
+        if request.api == "completions" and len(request.parts) > 1:
+            return self._complete_batch(api, request)
+        reply = self._next_reply(request)
+        if isinstance(reply, HttpError):
+            return _scripted_error(api, reply)
+        answer = self._generate(api, request, reply)
+        if request.is_streamed:
+            events = api.stream(request, answer)
+            return await self._stream(http, api, events, reply=reply, break_chars=answer.break_chars)
+
+        if reply.hold:
+            await reply.hold.stall()
+        if reply.fault == "error_event":
+            return _scripted_error(api, HttpError(500))
+        if reply.fault in ("early_end", "disconnect"):
+            _disconnect(http)
+        return _closing(web.json_response(api.render(request, answer)))
+
+    def _accept(self, api: Api, http: web.BaseRequest, content: bytes) -> ModelRequest:
+        api_key = api.find_key(http.headers, http.query)
+        if self._api_key and api_key != self._api_key:
+            raise api.wrong_key(api_key)
+        try:
+            return api.parse(Received(path=http.path, headers=http.headers, body=json.loads(content), api_key=api_key))
+        except KeyError as error:
+            raise Refusal(f"Missing required parameter: {error}.") from None
+        except (AttributeError, IndexError, TypeError, ValueError) as error:
+            raise Refusal(f"The request is malformed: {error}.") from None
+
+    def _refuse(self, api: Api, refusal: Refusal) -> web.Response:
+        self.refusals.append(refusal.message)
+        return _closing(web.json_response(api.render_error(refusal), status=refusal.status))
+
+    def _generate(self, api: Api, request: ModelRequest, reply: ModelReply) -> Answer:
+        return generate(request, reply, api.use_cache(self._cache, request))
+
+    def _complete_batch(self, api: Api, batch: ModelRequest) -> web.Response:
+        """Answer each prompt of a batch with its own entry of the script."""
+        completions = []
+        for part in batch.parts:
+            request = replace(batch, parts=[part])
+            reply = self._next_reply(request)
+            if isinstance(reply, HttpError):
+                return _scripted_error(api, reply)
+            completions.append(api.render(request, self._generate(api, request, reply)))
+        return _closing(web.json_response(chat.merge(completions)))
+
+    async def _stream(
+        self, http: web.BaseRequest, api: Api, events: Iterator[Event], *, reply: ModelReply, break_chars: int
+    ) -> web.StreamResponse:
+        before, after = _divide(list(events), break_chars)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        response.force_close()
+        await response.prepare(http)
+        await self._send(response, before)
+        if reply.hold:
+            await reply.hold.stall()
+        if reply.fault == "disconnect":
+            _disconnect(http)
+        elif reply.fault == "error_event":
+            await self._send(response, [api.error_event(_FAILURE)])
+        elif reply.fault != "early_end":
+            await self._send(response, after)
+        return response
+
+    async def _send(self, response: web.StreamResponse, events: list[Event]) -> None:
+        for event in events:
+            if event.chars and self._word_delay_s:
+                await asyncio.sleep(self._word_delay_s)
+            await response.write(event.encode())
+
+
+def _divide(events: list[Event], break_chars: int) -> tuple[list[Event], list[Event]]:
+    """Return the events that deliver the first characters of an answer, and the rest."""
+    sent_chars = 0
+    for index, event in enumerate(events):
+        if sent_chars >= break_chars or sent_chars + event.chars > break_chars:
+            return events[:index], events[index:]
+        sent_chars += event.chars
+    return events[:-1], events[-1:]
+
+
+def _disconnect(http: web.BaseRequest) -> None:
+    if http.transport:
+        http.transport.close()
+
+
+def _scripted_error(api: Api, error: HttpError) -> web.Response:
+    body = api.render_error(Refusal(error.message, status=error.status))
+    headers = {} if error.retry_after_s is None else {"Retry-After": f"{error.retry_after_s:g}"}
+    return _closing(web.json_response(body, status=error.status, headers=headers))
+
+
+def _closing(response: web.Response) -> web.Response:
+    """Do not keep the connection. Frameworks share one client, whose idle connections outlive a test's event loop."""
+    response.force_close()
+    return response
