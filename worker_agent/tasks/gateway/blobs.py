@@ -41,7 +41,8 @@ async def read_arguments(request: web.Request, store: BlobStore) -> str:
     if isinstance(body, Reference):
         return str(body)
     with suppress(UnicodeError):
-        if not split_reference(text := body.removeprefix(codecs.BOM_UTF8).decode()):
+        text = body.removeprefix(codecs.BOM_UTF8).decode()
+        if not split_reference(text):  # A caller may not pass off a reference to a blob as its arguments.
             return text
     raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8")
 
@@ -52,7 +53,8 @@ async def _read_or_upload(request: web.Request, store: BlobStore) -> bytes | Ref
     async def limited() -> AsyncGenerator[bytes, None]:
         size_bytes = 0
         async for data in read_body(request):
-            if (size_bytes := size_bytes + len(data)) > VALUE_BYTES_MAX:
+            size_bytes += len(data)
+            if size_bytes > VALUE_BYTES_MAX:
                 raise too_large
             yield data
 

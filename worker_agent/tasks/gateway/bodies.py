@@ -6,12 +6,24 @@ Their time depends on the number of values. Long strings, such as attachments, c
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from pydantic import ValidationError
 
 from coordinator.common.model.errors import PayloadTooLarge
 
 VALUES_MAX = 200_000
 _ERRORS_MAX = 1_000
+
+
+class FileSource(NamedTuple):
+    """An attachment as a request gives it."""
+
+    source: str
+    """An HTTP address, a data URL, or base64."""
+    media_type: str = ""
+    """If it is empty, that of a data URL is used."""
+    filename: str = ""
 
 
 def check_values(body: bytes) -> bytes:

@@ -41,6 +41,7 @@ USAGE_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 4 << 20
 """A reply is held and encoded as a whole, on the worker's event loop."""
 _SHOWN = ('"', '{"reasoning":')
+"""How the JSON of an emitted value starts if it becomes part of the reply."""
 
 
 class ChatRoutes:
@@ -65,12 +66,14 @@ class ChatRoutes:
 
     async def _get_model(self, request: web.Request) -> web.Response:
         token, router = await self._tasks.authorize(request, "ListTasks")
-        return json_response(replies.Model((await _find_model(router, token.scope, request.match_info["name"])).name))
+        definition = await _find_model(router, token.scope, request.match_info["name"])
+        return json_response(replies.Model(definition.name))
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         token, router = await self._tasks.authorize(request, "SubmitTasks")
+        user = token.scope.user
         with audited(request, "SubmitTasks", token):
-            if not (user := token.scope.user):
+            if not user:
                 raise Forbidden(
                     f"token {token.name!r} has no user; use one from `clusterctl tokens create NAME --user USER` "
                     "or from POST /v1/tokens"
@@ -79,27 +82,28 @@ class ChatRoutes:
         body = await read_limited(request, BODY_BYTES_MAX)
         is_large = len(body) > PARSED_HERE_BYTES
         chat = await asyncio.to_thread(parse_request, body) if is_large else parse_request(body)
-        make = partial(make_turn, chat, await _find_model(router, token.scope, chat.model), thread is not None)
+        definition = await _find_model(router, token.scope, chat.model)
+        make = partial(make_turn, chat, definition, has_thread=thread is not None)
         turn = await asyncio.to_thread(make) if is_large else make()
         key = turn_key(request.headers, turn.digest)
         submission = task_pb2.TaskSubmission(name=chat.model, user=user, trace_context=trace_context(request))
         if thread is None:
             submission.idempotency_key = key
             submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
-            task_id = (await router.submit(submission)).id
+            outcome = await router.submit(submission)
         else:
             check_thread_id(thread)
-            files, arguments = [await parse_file(*each) for each in turn.files], json.loads(turn.arguments)
+            files = [await parse_file(*each) for each in turn.files]
+            arguments = json.loads(turn.arguments)
             outcome = await ThreadCalls(router, user).post(
                 chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
             )
-            task_id = outcome.id
         # The Python client also obeys X-Should-Retry when a body is cut off.
-        headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
+        headers = {"X-Request-Id": outcome.id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
         if turn.ignored:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
-        reply = _Reply(router, task_id, chat.model, self._clock.wall_ms() // 1000, response)
+        reply = _Reply(router, outcome.id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
         if chat.stream:
             await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
         else:
@@ -107,7 +111,8 @@ class ChatRoutes:
         return response
 
     async def _respond(self, request: web.Request, reply: _Reply) -> None:
-        response, quiet_until_s = reply.response, self._clock.monotonic() + QUIET_S
+        response = reply.response
+        quiet_until_s = self._clock.monotonic() + QUIET_S
         response.content_type = "application/json"
 
         async def keep_alive() -> None:
@@ -161,7 +166,7 @@ class _Reply:
     """Follows one task, and encodes its reply."""
 
     def __init__(
-        self, router: TaskRouter, task_id: str, model: str, created: int, response: web.StreamResponse
+        self, router: TaskRouter, task_id: str, *, model: str, created: int, response: web.StreamResponse
     ) -> None:
         self.response = response
         self._router = router
@@ -179,7 +184,8 @@ class _Reply:
             self._reasoning.add(update.output)
 
         task = await self._router.wait(self._task_id)
-        if (result := await self._result(task)) is None or task.outputs:
+        result = await self._result(task)
+        if result is None or task.outputs:  # The output may hold the text, or reasoning.
             await self._follow(collect)
         content = self._text.emitted if result is None else result
         message = replies.AssistantMessage(content, self._reasoning.emitted or None)
@@ -191,13 +197,19 @@ class _Reply:
         """Send the text as it arrives, and return the last events."""
 
         async def send(update: task_pb2.TaskUpdate) -> None:
-            if reasoning := self._reasoning.advance(outputs := list(update.output)):
+            outputs = list(update.output)
+            reasoning = self._reasoning.advance(outputs)
+            if reasoning:
                 await self.response.write(self._delta({"reasoning_content": reasoning}))
-            if text := self._text.advance(outputs):
+            text = self._text.advance(outputs)
+            if text:
                 await self.response.write(self._delta({"content": text}))
-            for note in [describe_question(self._task_id, each) for each in update.questions] + [update.waiting_reason]:
-                if note:
-                    await self.response.write(self._delta({"reasoning_content": f"[{note}]\n"}))
+            # The protocol has no place for these, so they are shown as reasoning.
+            notes = [describe_question(self._task_id, each) for each in update.questions]
+            if update.waiting_reason:
+                notes.append(update.waiting_reason)
+            for note in notes:
+                await self.response.write(self._delta({"reasoning_content": f"[{note}]\n"}))
 
         await self.response.write(self._delta({"role": "assistant", "content": ""}))
         task = await self._follow(send)
@@ -220,7 +232,9 @@ class _Reply:
 
     async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
-        if large := parse_reference(stored := task_result(task)):
+        stored = task_result(task)
+        large = parse_reference(stored)
+        if large:
             self._check_size(large.size_bytes)
         text = await load_value(self._router.blobs(task.user), stored)
         if text != "null" and not text.startswith('"'):
@@ -256,7 +270,8 @@ def list_models(catalog: Catalog, scope: Scope) -> list[str]:
 
 async def _find_model(router: TaskRouter, scope: Scope, name: str) -> TaskDefinition:
     catalog = await router.catalog.get(lambda catalog: name in catalog.tasks)
-    if name not in (names := list_models(catalog, scope)):
+    names = list_models(catalog, scope)
+    if name not in names:
         advice = f"use {', '.join(names[:20])}" if names else "declare a task with @app.task(chat=True)"
         raise InvalidParameter(f"unknown model {name[:100]!r}; {advice}", "model", "model_not_found")
     return catalog.tasks[name]

@@ -26,7 +26,8 @@ _EXPOSED = (
 
 def check_origin(request: web.Request, origins: Collection[str]) -> None:
     """Raise Forbidden if a request comes from a page whose origin is not listed."""
-    if (origin := request.headers.get("Origin")) is not None and origin not in origins:
+    origin = request.headers.get("Origin")
+    if origin is not None and origin not in origins:
         raise Forbidden(f"origin {origin[:100]!r} is not allowed; add it to worker.gateway_origins")
 
 
@@ -45,7 +46,8 @@ def allow_origins(application: web.Application, origins: Collection[str]) -> Non
 
     async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
         response.headers["Vary"] = "Origin"
-        if (origin := request.headers.get("Origin", "")) in origins:
+        origin = request.headers.get("Origin", "")
+        if origin in origins:
             response.headers.update({"Access-Control-Allow-Origin": origin, "Access-Control-Expose-Headers": _EXPOSED})
 
     application.middlewares.append(answer_preflight)

@@ -83,20 +83,23 @@ def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str
 
 
 def _common_paths() -> Json:
-    task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string"}}
+    task_id = _in_path("id")
     resume = _header("Last-Event-ID", "Resume after this event.")
-    task, tasks = _response(schema.Task), _response(schema.TaskList)
+    task = _response(schema.Task)
+    tasks = _response(schema.TaskList)
     events = {
         "description": "An `output` event per emitted value, then `done` with the task. "
         "A `retract` event lists the `ids` of earlier `output` events to discard.",
         "content": _EVENTS,
     }
-    page, steps, lines = [task_id, *_query(schema.PageQuery)], _response(schema.StepPage), _response(schema.LogPage)
+    page = [task_id, *_query(schema.PageQuery)]
+    steps = _response(schema.StepPage)
+    lines = _response(schema.LogPage)
     limits = [{**each, "required": each["name"] == "user"} for each in _query(schema.MintQuery)]
     signal = _operation(
         "signal_task",
         "Send a value to the task's `ctx.wait_for(name)`. Without a body, the value is true.",
-        [task_id, {**task_id, "name": "name"}, _header("Idempotency-Key", "The task takes one signal with each key.")],
+        [task_id, _in_path("name"), _header("Idempotency-Key", "The task takes one signal with each key.")],
         _response(schema.SignalAccepted),
     )
     return {
@@ -112,7 +115,7 @@ def _common_paths() -> Json:
 
 
 def _chat_paths() -> Json:
-    name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}
+    name = _in_path("name")
     key = _header("Idempotency-Key", "Repeated requests with the same key and body are one turn.")
     thread = _header("X-Thread-Id", "Post only the last message, to this thread of the user.")
     chunks = {"type": "object", "description": "An event whose data is a chat.completion.chunk, an error or [DONE]."}
@@ -132,10 +135,10 @@ def _chat_paths() -> Json:
 
 
 def _thread_paths() -> Json:
-    thread, approval, position, index = (
-        {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
-        for name in ("id", "approval", "position", "index")
-    )
+    thread = _in_path("id")
+    approval = _in_path("approval")
+    position = _in_path("position")
+    index = _in_path("index")
 
     def operation(name: str, description: str, query: type[schema.Query], result: str, *path: Json) -> Json:
         return _operation(name, description, [*path, *_query(query)], {"description": result})
@@ -169,9 +172,11 @@ def _thread_paths() -> Json:
 
 
 def _front_end_paths() -> Json:
-    task, thread = ({"name": n, "in": "path", "required": True, "schema": {"type": "string"}} for n in ("task", "id"))
+    task = _in_path("task")
+    thread = _in_path("id")
     events = {"description": "The protocol's events.", "content": {"text/event-stream": {}}}
-    user, body = _query(schema.UserQuery), {"requestBody": {"required": True, "content": _content({"type": "object"})}}
+    user = _query(schema.UserQuery)
+    body = {"requestBody": {"required": True, "content": _content({"type": "object"})}}
     run = _operation("run_ag_ui", "Run or join a turn, given AG-UI's `RunAgentInput`.", [task, *user], events)
     send = _operation("send_ai_sdk", "Run a turn for the AI SDK's `useChat`.", [task, *user], events)
     resume = _operation("resume_ai_sdk", "Stream an unfinished turn from its start.", [task, thread, *user], events)
@@ -194,8 +199,10 @@ def _webhook_path(path: str) -> Json:
 
 
 def _schedule_paths() -> Json:
-    name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}
-    user, count, one = _query(schema.UserQuery), _response(schema.ScheduleCount), _response(Schedule)
+    name = _in_path("name")
+    user = _query(schema.UserQuery)
+    count = _response(schema.ScheduleCount)
+    one = _response(Schedule)
     options = [{**each, "required": each["name"] == "task"} for each in _query(schema.ScheduleQuery)]
     put = _operation("put_schedule", "Create or replace a schedule.", [name, *options], one)
     named = [name, *user]
@@ -218,7 +225,7 @@ def _blob_paths(scope: Scope) -> Json:
     def query(kind: type[schema.Query]) -> list[Json]:
         return [{**each, "required": scope.user is None and each["name"] == "user"} for each in _query(kind)]
 
-    one = [{"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}, *query(schema.BlobQuery)]
+    one = [_in_path("name"), *query(schema.BlobQuery)]
     content: Json = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
     put = _operation(
         "put_blob", "Upload a blob. The name changes once all of it has arrived.", one, _response(schema.Blob)
@@ -235,7 +242,7 @@ def _blob_paths(scope: Scope) -> Json:
 
 def _secret_paths() -> Json:
     user = _query(schema.UserQuery)
-    one = [{"name": "name", "in": "path", "required": True, "schema": {"type": "string"}}, *user]
+    one = [_in_path("name"), *user]
     listing = _operation("list_secrets", "List a user's secrets, without values.", user, _response(schema.SecretList))
     put = _operation("set_secret", "Create or replace a secret.", one, {"description": "It is durable."})
     put["requestBody"] = {"required": True, "content": {"text/plain": {"schema": {"type": "string"}}}}
@@ -252,7 +259,8 @@ def _embed(schemas: Json, name: str, text: str) -> Json:
     """
 
     def relocate(node: Json) -> Json:
-        if isinstance(target := node.get("$ref"), str) and target.startswith("#"):
+        target = node.get("$ref")
+        if isinstance(target, str) and target.startswith("#"):
             node["$ref"] = _SCHEMAS + name + target.replace("#/$defs/", "#.", 1)[1:]
         return node
 
@@ -272,6 +280,10 @@ def _operation(name: str, description: str, parameters: list[Json], success: Jso
 def _query(query: type[schema.Query]) -> list[Json]:
     fields = query.model_json_schema()["properties"]
     return [{"name": name, "in": "query", "schema": field} for name, field in fields.items()]
+
+
+def _in_path(name: str) -> Json:
+    return {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
 
 
 def _header(name: str, description: str) -> Json:

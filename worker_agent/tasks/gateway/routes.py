@@ -1,4 +1,6 @@
-"""The /v1 routes. Each requires the same role as the TaskService method that it stands for.
+"""The /v1/tasks routes, and what all routes share: authorizing a request, parsing its query, and streaming.
+
+Each route requires the same role as the TaskService method that it stands for.
 
 The gateway holds no task state, so any instance can answer any request or resume any stream. It forwards the
 caller's token, and the task's owner enforces its scope. The checks here only make refusals quick.
@@ -8,23 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from functools import partial
+from datetime import datetime
 from typing import Any, TypeVar
 
 from aiohttp import web
 from pydantic import ValidationError
 
-from coordinator.api import records
-from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
-    InvalidArguments,
     InvalidRequest,
     PayloadTooLarge,
     Unauthenticated,
@@ -37,17 +35,11 @@ from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, Token
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.blobs import transfer
-from coordinator.features.blobs.client import PAGE_NAMES
-from coordinator.features.blobs.reference import name_key, parse_reference
-from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.features.schedules.client import AsyncSchedulesClient
-from coordinator.features.schedules.model import make_timing
+from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_on_busy, parse_priority
 from coordinator.features.tasks.router import TaskRouter, describe_silent
 from coordinator.features.tasks.waits import new_signal, parse_value
-from worker_agent.data.blobs.service import check_may_name
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
@@ -59,8 +51,6 @@ TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 Query = TypeVar("Query", bound=schema.Query)
-UserQuery = TypeVar("UserQuery", bound=schema.UserQuery)
-BlobQuery = TypeVar("BlobQuery", bound=schema.BlobQuery)
 
 
 def _error_event(error: Exception) -> bytes:
@@ -68,17 +58,15 @@ def _error_event(error: Exception) -> bytes:
 
 
 class TaskRoutes:
-    """Translates HTTP requests to router calls."""
+    """Translates HTTP requests to router calls. The other groups of routes use its public methods."""
 
     def __init__(
         self,
         router: TaskRouter,
         verifier: TokenVerifier,
-        schedules: AsyncSchedulesClient,
         webhook_paths: Sequence[str] = (),
     ) -> None:
         self._webhook_paths = webhook_paths
-        self._unrestricted_schedules = schedules
         self._unrestricted_router = router
         self._verifier = verifier
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -86,16 +74,8 @@ class TaskRoutes:
 
     def table(self) -> list[web.RouteDef]:
         """Return the routes to register."""
-        change, schedules = self._change_schedules, AsyncSchedulesClient
         return [
             web.get("/v1/openapi.json", self._openapi),
-            web.get("/v1/schedules", self._list_schedules),
-            web.delete("/v1/schedules", partial(change, schedules.delete)),
-            web.put("/v1/schedules/{name}", self._put_schedule),
-            web.get("/v1/schedules/{name}", self._get_schedule),
-            web.delete("/v1/schedules/{name}", partial(change, schedules.delete)),
-            web.post("/v1/schedules/{name}/pause", partial(change, schedules.pause)),
-            web.post("/v1/schedules/{name}/resume", partial(change, schedules.resume)),
             web.post("/v1/tokens", self._mint),
             web.get("/v1/tasks", self._list),
             web.post("/v1/tasks/{name}", self._submit),
@@ -105,10 +85,6 @@ class TaskRoutes:
             web.get("/v1/tasks/{id}/steps", self._steps),
             web.get("/v1/tasks/{id}/logs", self._logs),
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
-            web.get("/v1/blobs", self._list_blobs),
-            web.put("/v1/blobs/{name:.+}", self._put_blob),
-            web.get("/v1/blobs/{name:.+}", self._get_blob),
-            web.delete("/v1/blobs/{name:.+}", self._delete_blob),
         ]
 
     def release_waiters(self) -> None:
@@ -127,11 +103,11 @@ class TaskRoutes:
         query = parse_query(request, schema.MintQuery)
         if request.body_exists:  # Ignoring limits that were sent in the body would issue too wide a token.
             raise InvalidRequest("this request takes no body; pass the options as query parameters")
-        wanted = Scope.parse(
-            query.user, query.tasks.split(",") if query.tasks is not None else None, query.priority_max
-        )
+        tasks = query.tasks.split(",") if query.tasks is not None else None
+        wanted = Scope.parse(query.user, tasks, query.priority_max)
+        secret = bearer_secret(request)
         with audited(request, "MintToken", token):
-            if not (secret := _secret(request)).startswith(SECRET_PREFIX):
+            if not secret.startswith(SECRET_PREFIX):
                 raise Forbidden("a user token cannot create tokens; use a service token")
             for name in sorted(wanted.tasks or [""]):
                 token.scope.check(query.user, name, wanted.priority_max)
@@ -149,9 +125,9 @@ class TaskRoutes:
         states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
         filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state", "since", "until"}))
         filters.user = query.user or token.scope.user or ""  # One user's tasks need only one shard.
-        period = [max(1, round(each.timestamp() * 1000)) if each else 0 for each in (query.since, query.until)]
-        check_period(*period)
-        filters.since_unix_ms, filters.until_unix_ms = period
+        filters.since_unix_ms = _filter_ms(query.since)
+        filters.until_unix_ms = _filter_ms(query.until)
+        check_period(filters.since_unix_ms, filters.until_unix_ms)
         page = await router.list_tasks(filters)
         if page.silent_shards:
             raise Unreachable(
@@ -161,9 +137,9 @@ class TaskRoutes:
 
     async def _submit(self, request: web.Request) -> web.StreamResponse:
         token, router = await self.authorize(request, "SubmitTasks")
-        query, name = parse_query(request, schema.SubmitQuery), request.match_info["name"]
+        query = parse_query(request, schema.SubmitQuery)
         query.user = query.user or token.scope.user or ""
-        with submitting(request, token, query.user, name):
+        with submitting(request, token, query.user, request.match_info["name"]):
             submission = _parse_submission(request, query)
             submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
             outcome = await router.submit(submission)
@@ -172,24 +148,28 @@ class TaskRoutes:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
         # The task exists now. An error response would make the caller submit it again.
         with suppress(CoordinatorError):
-            if task := await self.wait(router, outcome.id, query.wait_s):
+            task = await self.wait(router, outcome.id, query.wait_s)
+            if task:
                 return await _respond(request, router, schema.Task.from_proto(task))
         return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
 
     async def _get(self, request: web.Request) -> web.StreamResponse:
         _, router = await self.authorize(request, "GetTask")
-        task_id, query = request.match_info["id"], parse_query(request, schema.WaitQuery)
+        task_id = request.match_info["id"]
+        query = parse_query(request, schema.WaitQuery)
         task = await self.wait(router, task_id, query.wait_s) or await router.get(task_id)
         return await _respond(request, router, schema.Task.from_proto(task))
 
     async def _cancel(self, request: web.Request) -> web.StreamResponse:
         _, router = await self.authorize(request, "CancelTask")
-        return await _respond(request, router, schema.Task.from_proto(await router.cancel(request.match_info["id"])))
+        task = await router.cancel(request.match_info["id"])
+        return await _respond(request, router, schema.Task.from_proto(task))
 
     async def _signal(self, request: web.Request) -> web.Response:
         _, router = await self.authorize(request, "SignalTask")
         parse_query(request, schema.Query)
-        task_id, name = request.match_info["id"], request.match_info["name"]
+        task_id = request.match_info["id"]
+        name = request.match_info["name"]
         try:
             value = parse_value(await request.read())
         except web.HTTPRequestEntityTooLarge:
@@ -227,89 +207,11 @@ class TaskRoutes:
         task = await router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
         return await self._stream(request, router, task.id, b": connected\n\n", after)
 
-    async def _authorize_user(
-        self, request: web.Request, kind: type[UserQuery]
-    ) -> tuple[AsyncSchedulesClient, UserQuery, Token]:
-        token, _ = await self.authorize(request, "SubmitTasks")
-        query = parse_query(request, kind)
-        query.user = query.user or token.scope.user or ""
-        if not query.user:
-            raise InvalidRequest("query parameter 'user' is missing; add it, or use a user's token")
-        with audited(request, "Schedules", token):
-            token.scope.check(query.user, getattr(query, "task", ""))
-        return self._unrestricted_schedules.on_behalf_of(_secret(request)), query, token
-
-    async def _list_schedules(self, request: web.Request) -> web.Response:
-        client, query, _ = await self._authorize_user(request, schema.UserQuery)
-        return json_response({"schedules": [each.to_plain() for each in await client.list(user=query.user)]})
-
-    async def _get_schedule(self, request: web.Request) -> web.Response:
-        client, query, _ = await self._authorize_user(request, schema.UserQuery)
-        return json_response((await client.get(request.match_info["name"], user=query.user)).to_plain())
-
-    async def _put_schedule(self, request: web.Request) -> web.Response:
-        client, query, token = await self._authorize_user(request, schema.ScheduleQuery)
-        # The shard worker parses the cron expression and the arguments, off its event loop.
-        timing = make_timing(query.cron, query.every_s, query.at, query.timezone)
-        definition = ScheduleDefinition(
-            task=query.task,
-            arguments=await _read_arguments(request),
-            timing=timing,
-            priority=parse_priority(query.priority),
-        )
-        with submitting(request, token, query.user, query.task):
-            record = from_proto(records.ScheduleDefinition, definition)
-            schedule = await client.put(query.user, request.match_info["name"], record, query.paused)
-        return json_response(schedule.to_plain())
-
-    async def _change_schedules(self, method: Callable[..., Awaitable[int]], request: web.Request) -> web.Response:
-        client, query, _ = await self._authorize_user(request, schema.UserQuery)
-        name = request.match_info.get("name", "")
-        return json_response(schema.ScheduleCount(await method(client, name, user=query.user, all=not name)))
-
-    async def _list_blobs(self, request: web.Request) -> web.Response:
-        store, query = await self._authorize_blobs(request, schema.BlobListQuery)
-        page, next_name = await store.list_page(query.prefix, query.start, PAGE_NAMES)
-        return json_response(
-            schema.BlobPage([schema.Blob(name, each.size_bytes) for name, each in page.items()], next_name)
-        )
-
-    async def _put_blob(self, request: web.Request) -> web.Response:
-        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
-        await store.set_name(
-            name := request.match_info["name"], stored := await transfer.upload(store, blobs.read_body(request))
-        )
-        return json_response(schema.Blob(name, stored.size_bytes))
-
-    async def _get_blob(self, request: web.Request) -> web.StreamResponse:
-        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
-        headers = {"Content-Type": "application/octet-stream", "X-Content-Type-Options": "nosniff"}
-        return await blobs.respond(request, store, [await store.find(request.match_info["name"])], headers)
-
-    async def _delete_blob(self, request: web.Request) -> web.Response:
-        store, _ = await self._authorize_blobs(request, schema.BlobQuery)
-        await store.set_name(request.match_info["name"], None)
-        return web.Response(status=204)
-
-    async def _authorize_blobs(self, request: web.Request, kind: type[BlobQuery]) -> tuple[RemoteBlobs, BlobQuery]:
-        """Return the blobs of the request's user, and its query."""
-        token, router = await self.authorize(request, "SubmitTasks")
-        query = parse_query(request, kind)
-        if not (user := query.user or token.scope.user):
-            raise InvalidRequest("query parameter 'user' is missing; add it")
-        with audited(request, "Blobs", token):
-            token.scope.check(user)
-            check_may_name(token.scope)
-        if name := request.match_info.get("name"):
-            name_key(name)
-        return router.blobs(user), query
-
     async def authorize(self, request: web.Request, method: str) -> tuple[Token, TaskRouter]:
         """Return the caller's token, and a router that has only its authority."""
+        secret = bearer_secret(request)
         with audited(request, method):
-            token = await self._verifier.authorize(
-                secret := _secret(request), f"/coordinator.api.v1.TaskService/{method}"
-            )
+            token = await self._verifier.authorize(secret, f"/coordinator.api.v1.TaskService/{method}")
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         credential = task_pb2.TaskCredential(token=secret)
@@ -412,11 +314,12 @@ async def _send_large_result(
 
 async def _respond(request: web.Request, router: TaskRouter, body: schema.Task | schema.StepPage) -> web.StreamResponse:
     """Return a JSON response about a task, with its large values streamed into it."""
-    if schema.PLACEHOLDER not in (text := schema.encode(body) + "\n"):
+    text = schema.encode(body) + "\n"
+    if schema.PLACEHOLDER not in text:
         return web.json_response(text=text)
-    user = body.user if isinstance(body, schema.Task) else (await router.get(request.match_info["id"])).user
+    task = body if isinstance(body, schema.Task) else await router.get(request.match_info["id"])
     headers = {"Content-Type": "application/json; charset=utf-8"}
-    return await blobs.respond(request, router.blobs(user), blobs.split_pieces(text), headers)
+    return await blobs.respond(request, router.blobs(task.user), blobs.split_pieces(text), headers)
 
 
 def trace_context(request: web.Request) -> dict[str, str]:
@@ -429,7 +332,8 @@ def trace_context(request: web.Request) -> dict[str, str]:
     return headers
 
 
-def _secret(request: web.Request) -> str:
+def bearer_secret(request: web.Request) -> str:
+    """Return the token that a request carries, or ""."""
     scheme, _, secret = request.headers.get("Authorization", "").partition(" ")
     return secret.strip() if scheme.lower() == "bearer" and secret.isascii() else ""
 
@@ -440,7 +344,12 @@ def audited(request: web.Request, method: str, token: Token | None = None) -> It
     try:
         yield
     except (Forbidden, Unauthenticated) as error:
-        caller = f"token/{token.name}" if token else "token" if isinstance(error, Forbidden) else "anonymous"
+        if token:
+            caller = f"token/{token.name}"
+        elif isinstance(error, Forbidden):  # The token is valid, but the verifier did not return it.
+            caller = "token"
+        else:
+            caller = "anonymous"
         audit.refused(caller, f"HTTP/{method}", str(error), request.remote or "")
         raise
 
@@ -458,14 +367,9 @@ def submitting(request: web.Request, token: Token, user: str, task: str) -> Iter
         raise UnknownTask(f"unknown task {task!r}; start a worker whose app has it") from None
 
 
-async def _read_arguments(request: web.Request) -> str:
-    """Return the body as text, because the task's owner parses and validates it."""
-    try:
-        return (await request.read()).decode("utf-8-sig")
-    except web.HTTPRequestEntityTooLarge:
-        raise PayloadTooLarge("the request body exceeds the limit of a schedule's arguments; send less") from None
-    except (UnicodeError, web.RequestPayloadError):
-        raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8") from None
+def _filter_ms(time: datetime | None) -> int:
+    """Convert a time for a filter, in which 0 means no limit."""
+    return max(1, round(time.timestamp() * 1000)) if time else 0
 
 
 def _parse_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
@@ -507,6 +411,7 @@ def parse_query(request: web.Request, query: type[Query]) -> Query:
 def _parse_event_id(event_id: str) -> task_pb2.TaskOutput | None:
     if not event_id:
         return None
-    if match := re.fullmatch(schema.POSITION.strip("^$") + r"(?:\.([0-9]{1,9}))?", event_id):
+    match = re.fullmatch(schema.POSITION.strip("^$") + r"(?:\.([0-9]{1,9}))?", event_id)  # STAGE.INDEX[.ATTEMPT]
+    if match:
         return task_pb2.TaskOutput(stage=int(match[1]), index=int(match[2]), attempt=int(match[3] or 1))
     raise InvalidRequest(f"invalid Last-Event-ID {event_id[:100]!r}; use the id of the last event received")

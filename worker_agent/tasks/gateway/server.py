@@ -30,8 +30,10 @@ from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.discovery import announce_issuer
 from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
 from worker_agent.tasks.gateway.mcp.routes import McpRoutes
+from worker_agent.tasks.gateway.named_blobs import BlobRoutes
 from worker_agent.tasks.gateway.responses import UNSERVED, json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
+from worker_agent.tasks.gateway.schedules import ScheduleRoutes
 from worker_agent.tasks.gateway.secrets import secret_routes
 from worker_agent.tasks.gateway.threads import ThreadRoutes
 from worker_agent.tasks.gateway.webhooks import WebhookRoutes
@@ -65,13 +67,15 @@ class Gateway:
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
         paths = executor.start_webhooks() if executor else []
-        self._routes = TaskRoutes(cluster.task_router, verifier, cluster.schedules, paths)
+        self._routes = TaskRoutes(cluster.task_router, verifier, paths)
         self._is_stopping = False
         self._probed_at_s = -math.inf
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application[UNSERVED] = unserved
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
+        application.add_routes(ScheduleRoutes(self._routes, cluster.schedules).table())
+        application.add_routes(BlobRoutes(self._routes).table())
         threads = ThreadRoutes(self._routes)
         application.add_routes([*threads.table(), *FrontEndRoutes(self._routes, threads).table()])
         application.add_routes(secret_routes(threads))

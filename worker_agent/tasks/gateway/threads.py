@@ -67,7 +67,8 @@ class ThreadRoutes:
         """Return the threads of the token's user, or of the query's `user`, with the query and the token."""
         token, router = await self._tasks.authorize(request, method)
         query = parse_query(request, kind)
-        if not (user := query.user or token.scope.user):
+        user = query.user or token.scope.user
+        if not user:
             raise InvalidRequest("query parameter 'user' is missing; add it, or use a user's token")
         with audited(request, method, token):
             token.scope.check(user)
@@ -80,10 +81,10 @@ class ThreadRoutes:
 
     async def _read(self, request: web.Request) -> web.Response:
         calls, query, _ = await self.authorize(request, "ReadThread", schema.ThreadQuery)
-        page = await calls.read(
-            thread := request.match_info["id"], after=query.after, before=query.before, limit=query.limit
-        )
-        events, approvals = ([event_json(thread, each) for each in group] for group in (page.events, page.approvals))
+        thread = request.match_info["id"]
+        page = await calls.read(thread, after=query.after, before=query.before, limit=query.limit)
+        events = [event_json(thread, each) for each in page.events]
+        approvals = [event_json(thread, each) for each in page.approvals]
         return json_response({"thread": _thread_json(page.thread), "events": events, "approvals": approvals})
 
     async def _delete(self, request: web.Request) -> web.Response:
@@ -96,7 +97,8 @@ class ThreadRoutes:
         body = await read_json(request, schema.PostedMessage)
         files = [await parse_file(each.url or each.data, each.media_type, each.filename) for each in body.attachments]
         options = TaskSubmission(on_busy=parse_on_busy(body.on_busy or ""), trace_context=trace_context(request))
-        thread, message_id = request.match_info["id"], body.id or request.headers.get("Idempotency-Key", "")
+        thread = request.match_info["id"]
+        message_id = body.id or request.headers.get("Idempotency-Key", "")
         with submitting(request, token, calls.user, body.task):
             outcome = await calls.post(
                 body.task, thread, body.text, files, message_id=message_id, arguments=body.arguments, options=options
@@ -105,7 +107,8 @@ class ThreadRoutes:
 
     async def _follow(self, request: web.Request) -> web.StreamResponse:
         calls, query, _ = await self.authorize(request, "ReadThread", schema.FollowQuery)
-        thread, last_id = request.match_info["id"], request.headers.get("Last-Event-ID", "")
+        thread = request.match_info["id"]
+        last_id = request.headers.get("Last-Event-ID", "")
         if last_id and not (last_id.isascii() and last_id.isdigit() and len(last_id) < 10):
             raise InvalidRequest(f"invalid Last-Event-ID {last_id[:100]!r}; use the id of the last event received")
         updates = calls.follow(thread, int(last_id) if last_id else query.after)
@@ -130,20 +133,23 @@ class ThreadRoutes:
 
     async def _download(self, request: web.Request) -> web.StreamResponse:
         calls, _, _ = await self.authorize(request, "ReadThread", schema.UserQuery)
-        position, index = int(request.match_info["position"]), int(request.match_info["index"])
+        position = int(request.match_info["position"])
+        index = int(request.match_info["index"])
         page = await calls.read(request.match_info["id"], after=max(0, position - 1), before=position + 1)
-        for attachment in [each for event in page.events for each in event.attachments][index : index + 1]:
-            if reference := parse_reference(attachment.reference):
-                # The user chose the type, so a browser must never run the file as a page of this origin.
-                filename = quote(attachment.filename[:200] or "file", "")
-                headers = {
-                    "Content-Type": attachment.media_type,
-                    "Content-Disposition": f"attachment; filename*=UTF-8''{filename}",
-                    "Content-Security-Policy": "sandbox",
-                    "X-Content-Type-Options": "nosniff",
-                }
-                return await blobs.respond(request, calls.router.blobs(calls.user), [reference], headers)
-        raise Refused(RefusalReason.NOT_FOUND, f"event {position} has no stored attachment {index}; use its `url`")
+        attachments = [each for event in page.events for each in event.attachments]
+        reference = parse_reference(attachments[index].reference) if index < len(attachments) else None
+        if reference is None:
+            raise Refused(RefusalReason.NOT_FOUND, f"event {position} has no stored attachment {index}; use its `url`")
+        attachment = attachments[index]
+        filename = quote(attachment.filename[:200] or "file", "")
+        # The user chose the type, so a browser must never run the file as a page of this origin.
+        headers = {
+            "Content-Type": attachment.media_type,
+            "Content-Disposition": f"attachment; filename*=UTF-8''{filename}",
+            "Content-Security-Policy": "sandbox",
+            "X-Content-Type-Options": "nosniff",
+        }
+        return await blobs.respond(request, calls.router.blobs(calls.user), [reference], headers)
 
 
 async def read_limited(request: web.Request, bytes_max: int) -> bytes:
@@ -215,8 +221,16 @@ def _encode(thread: str, event: ThreadEvent) -> bytes:
 
 
 def _thread_json(thread: Thread) -> dict[str, Any]:
-    names = ("id", "position", "has_started", "needs_answer")
-    fields = {
-        name: getattr(thread, name) for name in ("id", "title", "task", "created_unix_ms", "updated_unix_ms", "length")
+    turns = [
+        {"id": turn.id, "position": turn.position, "has_started": turn.has_started, "needs_answer": turn.needs_answer}
+        for turn in thread.turns
+    ]
+    return {
+        "id": thread.id,
+        "title": thread.title,
+        "task": thread.task,
+        "created_unix_ms": thread.created_unix_ms,
+        "updated_unix_ms": thread.updated_unix_ms,
+        "length": thread.length,
+        "turns": turns,
     }
-    return fields | {"turns": [{name: getattr(each, name) for name in names} for each in thread.turns]}

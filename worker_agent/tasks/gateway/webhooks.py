@@ -64,9 +64,8 @@ class WebhookRoutes:
         tasks: TaskRoutes,
     ) -> None:
         self._paths = paths
-        self._checks = defaultdict[str, tuple[asyncio.Semaphore, asyncio.Semaphore]](
-            lambda: (asyncio.Semaphore(SMALL_CHECKS_MAX), asyncio.Semaphore(1))
-        )
+        self._small_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SMALL_CHECKS_MAX))
+        self._large_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(1))
         self._pick_process = pick_process
         self._router = router.on_behalf_of(lambda: _CREDENTIAL)
         self._tasks = tasks
@@ -75,7 +74,8 @@ class WebhookRoutes:
     @web.middleware
     async def route(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Take the requests for webhooks. It is a middleware because a running application's routes are fixed."""
-        if (path := request.rel_url.path_safe) not in self._paths:
+        path = request.rel_url.path_safe
+        if path not in self._paths:
             return await handler(request)
         if request.method != "POST":
             raise web.HTTPMethodNotAllowed(request.method, ["POST"])
@@ -110,7 +110,8 @@ class WebhookRoutes:
 
     async def _verify(self, path: str, request: web.Request, body: bytes) -> RawRequest:
         size_bytes = len(body) + len(request.raw_path) + sum(len(name + value) for name, value in request.raw_headers)
-        async with self._checks[path][size_bytes > SMALL_BYTES_MAX]:
+        checks = self._large_checks if size_bytes > SMALL_BYTES_MAX else self._small_checks
+        async with checks[path]:
             headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.raw_headers}
             query = request.raw_path.partition("?")[2].encode(errors="replace").decode()
             raw = RawRequest(path, query, headers, base64.b64encode(body).decode())
@@ -137,22 +138,22 @@ class WebhookRoutes:
             )
         except Forbidden as error:  # The fault is not the sender's, who should try again.
             raise Unreachable(str(error)) from None
-        answer, task = AnswerWebhook(raw, accepted.id, "pending"), None
+        wait_s = max(0, deadline_s - asyncio.get_running_loop().time())
         try:
-            task = await self._tasks.wait(
-                self._router, accepted.id, max(0, deadline_s - asyncio.get_running_loop().time())
-            )
+            task = await self._tasks.wait(self._router, accepted.id, wait_s)
         except TaskNotFound:  # A late redelivery. "Pending" would make Twilio ask again without end.
             return NO_CONTENT
         except CoordinatorError:  # The task exists, and an error could make the sender give up.
-            pass
-        if task is not None and task.state == task_pb2.TASK_STATE_SUCCEEDED:
-            if (large := parse_reference(task.result)) and large.size_bytes > RESULT_BYTES_MAX:
-                raise PayloadTooLarge(f"the result of task {task.id} exceeds {RESULT_BYTES_MAX} bytes; return less")
-            answer = AnswerWebhook(raw, accepted.id, "succeeded", await load_value(blobs, task.result or "null"))
-        elif task is not None:
-            answer = AnswerWebhook(raw, accepted.id, "failed")
-        return await self._call(answer)
+            task = None
+        if task is None:
+            return await self._call(AnswerWebhook(raw, accepted.id, "pending"))
+        if task.state != task_pb2.TASK_STATE_SUCCEEDED:
+            return await self._call(AnswerWebhook(raw, accepted.id, "failed"))
+        large = parse_reference(task.result)
+        if large and large.size_bytes > RESULT_BYTES_MAX:
+            raise PayloadTooLarge(f"the result of task {task.id} exceeds {RESULT_BYTES_MAX} bytes; return less")
+        result = await load_value(blobs, task.result or "null")
+        return await self._call(AnswerWebhook(raw, accepted.id, "succeeded", result))
 
     async def _call(self, command: Request[R]) -> R:
         try:

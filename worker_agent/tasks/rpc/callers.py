@@ -79,8 +79,10 @@ class Caller(NamedTuple):
             raise Forbidden(
                 "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_counted and is_committed"
             )
-        if (key := submission.idempotency_key).startswith(SYSTEM_PREFIX) and not is_trusted:
-            if not (submission.credential.is_webhook and key.startswith(model.WEBHOOK_KEY_PREFIX)):
+        key = submission.idempotency_key
+        if key.startswith(SYSTEM_PREFIX) and not is_trusted:
+            is_webhook_key = submission.credential.is_webhook and key.startswith(model.WEBHOOK_KEY_PREFIX)
+            if not is_webhook_key:
                 raise InvalidRequest("the idempotency key starts with a reserved prefix; use another key")
 
     def restrict(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
@@ -105,16 +107,19 @@ class Caller(NamedTuple):
 
     def _check_user_token(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
         """Keep a user from taking more of the pool, or more permissions, than the application intends."""
-        definition, pipeline = model.find_definition(catalog, submission.name), catalog.pipelines.get(submission.name)
+        definition = model.find_definition(catalog, submission.name)
+        pipeline = catalog.pipelines.get(submission.name)
         default = (pipeline and pipeline.priority) or definition.priority or model.DEFAULT_PRIORITY
-        if not self.scope.priority_max and 0 < submission.priority < default:
+        is_raised = 0 < submission.priority < default  # A lower number is more urgent, and 0 is unset.
+        if is_raised and not self.scope.priority_max:
             raise Forbidden(f"the token may not raise the class of {submission.name}; omit `priority`")
         stages = [catalog.tasks.get(each.task, definition) for each in pipeline.stages] if pipeline else [definition]
         if self.scope.tasks is None and any(stage.cross_user for stage in stages):
             raise Forbidden(f"task {submission.name} can act for other users; use a token that lists it by name")
         for option in ("timeout_s", "attempts_max"):
             limit = min(getattr(stage, option) or getattr(settings, option) for stage in stages)
-            if (value := getattr(submission, option)) > limit:
+            value = getattr(submission, option)
+            if value > limit:
                 raise Forbidden(f"{option} is {value:g}; a user's token may use at most {limit:g}")
 
     def find(self, owner: Owner, task_id: str) -> tuple[Home, TaskRow]:
@@ -167,7 +172,11 @@ class Callers:
             return Caller("token", _name(peer))  # Like a service's token, it has no say in ids and parents.
         if credential.HasField("token"):
             token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
-            issued_ms = token.created_ms if token.scope.user else math.inf if token.role == "service" else None
+            issued_ms: float | None = None  # An operator's token also reaches a suspended user.
+            if token.scope.user:
+                issued_ms = token.created_ms
+            elif token.role == "service":
+                issued_ms = math.inf
             return Caller("token", f"token/{token.name}", token.scope, issued_ms=issued_ms)
         if credential.HasField("grant"):
             return await self._attempt(peer, credential.grant)
@@ -185,17 +194,20 @@ class Callers:
         audits: bool = True,
     ) -> list[Caller | CoordinatorError]:
         """Return the caller of each item of a TaskService call, or why it is refused. Refusals are audited."""
-
         identify = partial(self._identify_item, peer, method, constraints, audits)
         if len(credentials) == 1:
             return [await identify(credentials[0])]
+        # Many items of a batch have the same credential, which is verified once.
         keys = [(each.token, each.grant, each.is_webhook) for each in credentials]
-        distinct = list(dict(zip(keys, credentials, strict=True)).items())
+        credential_by_key = dict(zip(keys, credentials, strict=True))
+        distinct_keys = list(credential_by_key)
         found: dict[tuple[str, bytes, bool], Caller | CoordinatorError] = {}
-        for start in range(0, len(distinct), VERIFIED_TOGETHER):  # Unknown tokens wait for the same fetch.
-            names, sent = zip(*distinct[start : start + VERIFIED_TOGETHER], strict=True)
-            callers = await asyncio.gather(*map(identify, sent)) if len(sent) > 1 else [await identify(sent[0])]
-            found.update(zip(names, callers, strict=True))
+        for start in range(0, len(distinct_keys), VERIFIED_TOGETHER):
+            group = distinct_keys[start : start + VERIFIED_TOGETHER]
+            checks = [identify(credential_by_key[key]) for key in group]
+            # Concurrently, so that unknown tokens wait for the same fetch. One check needs no asyncio task.
+            callers = await asyncio.gather(*checks) if len(checks) > 1 else [await checks[0]]
+            found.update(zip(group, callers, strict=True))
         return [found[key] for key in keys]
 
     async def _identify_item(
@@ -221,14 +233,20 @@ class Callers:
             with suppress(DecodeError):
                 holder = Grant.FromString(signed[:-SIGNATURE_BYTES]).instance_id
         grant = self._grants.verify(signed, holder)
-        definition = (await self._catalog.get(lambda catalog: grant.task_name in catalog.tasks)).tasks.get(
-            grant.task_name
-        )
+        catalog = await self._catalog.get(lambda catalog: grant.task_name in catalog.tasks)
+        definition = catalog.tasks.get(grant.task_name)
         if definition and peer and peer.role is Role.INSTANCE:
             # It can take a task that a shard worker has registered, without registering anything itself.
             require_cross_user(holder, definition, self._settings.pool(grant.pool))
         scope = Scope.of_handler(grant.user, bool(definition and definition.cross_user))
-        return Caller("grant", f"task/{grant.task_name}", scope, grant.task_id, grant.user, grant.generation)
+        return Caller(
+            kind="grant",
+            name=f"task/{grant.task_name}",
+            scope=scope,
+            task_id=grant.task_id,
+            user=grant.user,
+            generation=grant.generation,
+        )
 
 
 async def check_user_access(owners: Owners, caller: Caller, user: str) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from urllib.parse import unquote
 
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.api.v1.dispatch_pb2 import InstanceFrame, InstanceHello, InstanceStatus
+from coordinator.api.v1.dispatch_pb2 import AttemptReport, AttemptWrite, InstanceFrame, InstanceHello, InstanceStatus
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.config.addresses import join_address, split_address
@@ -34,8 +34,9 @@ def confine_hello(hello: InstanceHello, constraints: WorkerConstraints | None, p
     if len(hello.incarnation) > NAME_CHARS_MAX:
         raise InvalidRequest(f"the incarnation is too long; use at most {NAME_CHARS_MAX} characters")
     if hello.address and constraints is not None and not constraints.holds_shards:
-        host, _ = split_address(unquote(peer).partition(":")[2])
-        hello.address = join_address(host, split_address(hello.address)[1])
+        peer_host, _ = split_address(unquote(peer).partition(":")[2])
+        _, port = split_address(hello.address)
+        hello.address = join_address(peer_host, port)
 
 
 def confine_frame(
@@ -49,44 +50,57 @@ def confine_frame(
     """
     if len(frame.messages) > BATCH_TASKS_MAX:
         raise InvalidRequest(f"the frame has {len(frame.messages)} messages; send at most {BATCH_TASKS_MAX}")
-    numbers: list[float] = [frame.sent_s]
+    _check_numbers(frame.sent_s)
     for offer in frame.offers:
         require_pools(instance_id, [offer.pool], constraints)
         if offer.pool not in catalog.pools:
             raise InvalidRequest(f"pool {offer.pool[:100]!r} is not known here yet; register the app first")
-        _clamp(status := offer.status)
-        status.weight, status.is_stateless = weight, True
+        status = offer.status
+        _clamp(status)
+        status.weight = weight
+        status.is_stateless = True
         status.is_dedicated = bool(constraints and constraints.dedicated)
     for message in frame.messages:
-        waits = []
         if message.HasField("report"):
-            waits.append((report := message.report).wait)
-            report.DiscardUnknownFields()
-            report.app_version = report.app_version[:NAME_CHARS_MAX]
-            numbers += (report.started_unix_ms, report.idle_ms, report.idle_since_unix_ms, report.progressed_unix_ms)
-        elif not (write := message.write).is_lazy:
-            waits.append(write.result.wait)
-            numbers += (write.result.retry_after_s, write.usage.tokens, write.usage.output_tokens, write.usage.cost_usd)
-        if not all(map(_is_valid, waits)):
-            raise InvalidRequest("the frame has a wake condition that is too late or too large")
-    for number in numbers:
-        if not abs(number) < 1e15:
-            raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")
+            _confine_report(message.report)
+        elif not message.write.is_lazy:
+            _check_write(message.write)
+
+
+def _confine_report(report: AttemptReport) -> None:
+    report.DiscardUnknownFields()
+    report.app_version = report.app_version[:NAME_CHARS_MAX]
+    _check_wait(report.wait)
+    _check_numbers(report.started_unix_ms, report.idle_ms, report.idle_since_unix_ms, report.progressed_unix_ms)
+
+
+def _check_write(write: AttemptWrite) -> None:
+    _check_wait(write.result.wait)
+    _check_numbers(write.result.retry_after_s, write.usage.tokens, write.usage.output_tokens, write.usage.cost_usd)
 
 
 def _clamp(status: InstanceStatus) -> None:
     """Limit a status's numbers, which the balancers compute with, and its texts, which operators see."""
     status.slots = min(status.slots, SLOTS_MAX)
-    status.cpu_percent, status.memory_percent = (
-        min(max(0, each), 100) for each in (status.cpu_percent, status.memory_percent)
-    )
+    # With the constant first, `max` turns NaN into 0.
+    status.cpu_percent = min(max(0, status.cpu_percent), 100)
+    status.memory_percent = min(max(0, status.memory_percent), 100)
     status.thinking_ms = min(max(0, status.thinking_ms), 1e9)
-    status.health, status.health_reason = status.health[:NAME_CHARS_MAX], status.health_reason[:ERROR_CHARS_MAX]
+    status.health = status.health[:NAME_CHARS_MAX]
+    status.health_reason = status.health_reason[:ERROR_CHARS_MAX]
 
 
-def _is_valid(wait: WakeCondition) -> bool:
-    return (
+def _check_wait(wait: WakeCondition) -> None:
+    is_valid = (
         0 <= wait.until_unix_ms < 10**13
         and wait.ByteSize() <= CONDITION_BYTES_MAX
         and all(len(name) <= NAME_CHARS_MAX for name in (*wait.signals, *wait.children))
     )
+    if not is_valid:
+        raise InvalidRequest("the frame has a wake condition that is too late or too large")
+
+
+def _check_numbers(*numbers: float) -> None:
+    for number in numbers:
+        if not abs(number) < 1e15:  # Written so that NaN fails too.
+            raise InvalidRequest(f"the frame has the number {number:g}; send finite times and amounts")

@@ -22,7 +22,8 @@ from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.rpc.masters import new_request_id
 
 _PREFIX = f"{JOURNAL_PREFIX}webhook/"
-EVENT, EXPIRY = f"{_PREFIX}event/", f"{_PREFIX}expiry/"
+EVENT = f"{_PREFIX}event/"
+EXPIRY = f"{_PREFIX}expiry/"
 DELETED_MAX = 4
 
 
@@ -37,22 +38,29 @@ class Deliveries:
         """Return the id of the task that an earlier delivery made, or "". Raises the errors of the state client."""
         owner, digest = _locate(submission)
         request = ReadRequest(user=owner, keys=[EVENT + digest], include_hidden=True)
-        return b"".join(each.value for each in (await self._send(request)).items).decode()
+        response = await self._send(request)
+        return str(response.items[0].value.decode()) if response.items else ""
 
     async def record(self, submission: TaskSubmission, task_id: str) -> None:
         """Remember a delivery for `submission.remember_s`. Raises the errors of the state client."""
-        (owner, digest), now_ms = _locate(submission), self._clock.wall_ms()
-        write = WriteRequest(user=owner, request_id=new_request_id(), include_hidden=True)
-        rows: dict[str, bytes | None] = {}
+        owner, digest = _locate(submission)
+        now_ms = self._clock.wall_ms()
+        # By key, so that a put replaces the deletion of an expired record of the same event.
+        mutations: dict[str, Mutation] = {}
         oldest = await self._send(ScanRequest(user=owner, prefix=EXPIRY, limit=DELETED_MAX, include_hidden=True))
         for item in oldest.items:
-            if item.key < f"{EXPIRY}{now_ms:014d}":
-                rows[item.key] = rows[EVENT + item.key.rpartition("/")[2]] = None
-        expires_ms = round(min(now_ms + 1000 * submission.remember_s, 10**14 - 1))
-        rows |= {EVENT + digest: task_id.encode(), f"{EXPIRY}{expires_ms:014d}/{digest}": b""}
-        for key, value in rows.items():
-            write.mutations.append(Mutation(key=key, delete=True) if value is None else Mutation(key=key, put=value))
-        await self._send(write)
+            is_expired = item.key < f"{EXPIRY}{now_ms:014d}"
+            if is_expired:
+                event_key = EVENT + item.key.rpartition("/")[2]
+                mutations[item.key] = Mutation(key=item.key, delete=True)
+                mutations[event_key] = Mutation(key=event_key, delete=True)
+        expires_ms = round(min(now_ms + 1000 * submission.remember_s, 10**14 - 1))  # A key has room for 14 digits.
+        expiry_key = f"{EXPIRY}{expires_ms:014d}/{digest}"
+        mutations[EVENT + digest] = Mutation(key=EVENT + digest, put=task_id.encode())
+        mutations[expiry_key] = Mutation(key=expiry_key, put=b"")
+        await self._send(
+            WriteRequest(user=owner, mutations=mutations.values(), request_id=new_request_id(), include_hidden=True)
+        )
 
 
 def _locate(submission: TaskSubmission) -> tuple[str, str]:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from typing import cast
 
-from coordinator.api.v1.task_pb2 import FollowTasksRequest, FollowTasksResponse, TaskCredential, TaskSubscription
+from coordinator.api.v1.task_pb2 import (
+    FollowTasksRequest,
+    FollowTasksResponse,
+    TaskCredential,
+    TaskSubscription,
+    TaskUpdate,
+)
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
@@ -33,7 +39,8 @@ class _Subscription:
     credential: TaskCredential
     method: str
     """The call whose rights it needs."""
-    checked_s: float
+    checked_s: float | None
+    """When its token was last verified. None without a token, because a certificate is verified once per stream."""
 
 
 class FollowStream:
@@ -53,22 +60,25 @@ class FollowStream:
         self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
     ) -> None:
         """Run until the peer ends the stream or the worker stops."""
-        ends = [asyncio.create_task(self._read(requests)), asyncio.create_task(self._owners.closed.wait())]
-        for each in ends:
-            each.add_done_callback(lambda _: self._has_news.set())
+        reading = asyncio.create_task(self._read(requests))
+        stopping = asyncio.create_task(self._owners.closed.wait())
+        reading.add_done_callback(lambda _: self._has_news.set())
+        stopping.add_done_callback(lambda _: self._has_news.set())
         try:
-            while not (done := [each for each in ends if each.done()]):
+            while not reading.done() and not stopping.done():
                 await self._has_news.wait()
                 self._has_news.clear()
-                if (response := await self._collect()).updates:
+                response = await self._collect()
+                if response.updates:
                     await write(response)
-                if self._due:
+                if self._due:  # The frame was full. Let other work run before the next one.
                     await asyncio.sleep(0)
-            done[0].result()
+            if reading.done():
+                reading.result()  # Raise its error, if any.
             raise NotPrimary(f"worker {self._owners.worker_id} has ended the stream")
         finally:
-            for each in ends:
-                each.cancel()
+            reading.cancel()
+            stopping.cancel()
             for follower in self._subscriptions:
                 follower.close()
 
@@ -86,8 +96,13 @@ class FollowStream:
                 raise InvalidRequest(f"too many subscriptions; send at most {model.BATCH_TASKS_MAX} in one request")
             by_method: dict[str, list[TaskSubscription]] = {}
             for each in request.subscriptions:
-                method = "ReadThread" if each.HasField("thread") else "StreamTask" if each.HasField("after") else ""
-                by_method.setdefault(method or "WaitTasks", []).append(each)
+                if each.HasField("thread"):
+                    method = "ReadThread"
+                elif each.HasField("after"):
+                    method = "StreamTask"
+                else:
+                    method = "WaitTasks"
+                by_method.setdefault(method, []).append(each)
             for method, sent in by_method.items():
                 callers = await self._identify([each.credential for each in sent], method)
                 for each, caller in zip(sent, callers, strict=True):
@@ -97,36 +112,48 @@ class FollowStream:
 
     def _subscribe(self, sent: TaskSubscription, caller: Caller | CoordinatorError, method: str) -> None:
         self._end(sent.number)
+        is_thread = sent.HasField("thread")
         owner = None
         try:
             if isinstance(caller, CoordinatorError):
                 raise caller
-            if is_thread := sent.HasField("thread"):
+            if is_thread:
                 check_user(sent.thread.user)
                 caller.scope.check(sent.thread.user)
             place = key_hash(sent.thread.user) if is_thread else model.task_hash(sent.id)
-            if (owner := self._owners.node.owner_at(place)) is None:
+            owner = self._owners.node.owner_at(place)
+            if owner is None:
                 raise NotPrimary(f"worker {self._owners.worker_id} does not own the shard of {sent.id or 'the thread'}")
             self._owners.driver.apply(self._follow, owner, sent, caller, method)
         except CoordinatorError as error:
-            if owner is None or owner.is_closed or sent.HasField("thread"):
+            if owner is None or owner.is_closed or is_thread:
                 self._refuse(sent.number, error)
-            else:  # A former owner must not report a task as unknown.
-                gate = self._owners.driver.settle(owner.gate_of(sent.id))
-                gate.add_done_callback(lambda done, error=error: self._refuse(sent.number, done.exception() or error))  # type: ignore[misc]
+            else:
+                self._refuse_once_confirmed(owner, sent, error)
+
+    def _refuse_once_confirmed(self, owner: Owner, sent: TaskSubscription, error: CoordinatorError) -> None:
+        """Refuse once the owner knows that it still has its shard. A former owner must not report a task as unknown."""
+
+        def refuse(confirmation: asyncio.Future[None]) -> None:
+            failure = cast(CoordinatorError | None, confirmation.exception())
+            self._refuse(sent.number, failure or error)
+
+        self._owners.driver.settle(owner.gate_of(sent.id)).add_done_callback(refuse)
 
     def _follow(self, owner: Owner, sent: TaskSubscription, caller: Caller, method: str) -> None:
         follower: Subscriber
         if sent.HasField("thread"):
             follower = ThreadFollower(owner.home(sent.thread.user), sent.thread, caller.scope, self._wake)
         else:
-            follower = TaskFollower(
-                *caller.find(owner, sent.id), sent.after if sent.HasField("after") else None, self._wake
-            )
+            home, row = caller.find(owner, sent.id)
+            after = sent.after if sent.HasField("after") else None
+            follower = TaskFollower(home, row, after, self._wake)
         self._followers[sent.number] = follower
         follower.wake_lazily = self._wake_lazily
-        checked_s = self._loop.time() if sent.credential.HasField("token") else math.inf
-        self._subscriptions[follower] = _Subscription(sent.number, caller, sent.credential, method, checked_s)
+        checked_s = self._loop.time() if sent.credential.HasField("token") else None
+        self._subscriptions[follower] = _Subscription(
+            number=sent.number, caller=caller, credential=sent.credential, method=method, checked_s=checked_s
+        )
         follower.on_change()
 
     def _refuse(self, number: int, error: CoordinatorError) -> None:
@@ -135,46 +162,63 @@ class FollowStream:
         self._has_news.set()
 
     def _end(self, number: int) -> None:
-        if follower := self._followers.pop(number, None):
+        follower = self._followers.pop(number, None)
+        if follower:
             follower.close()
             del self._subscriptions[follower]
 
     async def _collect(self) -> FollowTasksResponse:
-        due, self._due, now_s = list(self._due), {}, self._loop.time()
+        """Return the next frame: the refusals, and the news of the followers that are due."""
+        due = list(self._due)
+        self._due = {}
+        now_s = self._loop.time()
         for follower in due:
-            each = self._subscriptions.get(follower)
-            if each and (now_s >= each.checked_s + RECHECK_S or (follower.has_ended and each.checked_s < math.inf)):
-                each.checked_s, (caller,) = now_s, await self._identify([each.credential], each.method)
+            subscription = self._subscriptions.get(follower)
+            if subscription is None or subscription.checked_s is None:
+                continue
+            if now_s >= subscription.checked_s + RECHECK_S or follower.has_ended:
+                subscription.checked_s = now_s
+                (caller,) = await self._identify([subscription.credential], subscription.method)
                 if isinstance(caller, CoordinatorError):
-                    self._refuse(each.number, caller)
-        response, self._refusals = self._refusals, FollowTasksResponse()
+                    self._refuse(subscription.number, caller)
+        response = self._refusals
+        self._refusals = FollowTasksResponse()
         try:
             self._owners.driver.apply(self._pull, due, response)
         except CoordinatorError:  # The owners were discarded, which has woken their followers again.
-            del response.updates[-1:]
+            del response.updates[-1:]  # It may be incomplete.
         return response
 
     def _pull(self, due: list[Subscriber], response: FollowTasksResponse) -> None:
         size_bytes = 0
         for follower in due:
-            if (each := self._subscriptions.get(follower)) is None:
+            subscription = self._subscriptions.get(follower)
+            if subscription is None:
                 continue
             if size_bytes >= model.BATCH_BYTES:
-                self._wake(follower)
+                self._wake(follower)  # It goes into the next frame.
                 continue
             try:
-                each.caller.check_access(follower.home)
+                subscription.caller.check_access(follower.home)
             except CoordinatorError as error:
-                self._refuse(each.number, error)
+                self._refuse(subscription.number, error)
                 continue
-            follower.pull(update := response.updates.add())
-            if not (update_bytes := update.ByteSize()):
+            update = response.updates.add()  # Filled in place, which saves a copy.
+            follower.pull(update)
+            update_bytes = update.ByteSize()
+            if not update_bytes:
                 del response.updates[-1]
                 continue
-            update.number, size_bytes = each.number, size_bytes + update_bytes
-            if update.waiting_reason and each.caller.scope.user is not None:
-                update.waiting_reason = update.waiting_reason.partition(model.CAUSE)[0]
+            size_bytes += update_bytes
+            update.number = subscription.number
+            if subscription.caller.scope.user is not None:
+                _restrict_to_user(update)
             if follower.has_ended:
-                self._end(each.number)
-                if each.caller.scope.user is not None and update.HasField("task"):
-                    update.task.CopyFrom(views.for_user(update.task))
+                self._end(subscription.number)
+
+
+def _restrict_to_user(update: TaskUpdate) -> None:
+    if update.waiting_reason:  # Its cause is the text of an exception.
+        update.waiting_reason = update.waiting_reason.partition(model.CAUSE)[0]
+    if update.HasField("task"):
+        update.task.CopyFrom(views.for_user(update.task))

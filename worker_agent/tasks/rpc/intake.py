@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
@@ -21,6 +24,7 @@ from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.tls.certificates import Identity
 from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.quotas.policy import QuotaRules
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import TaskSettings
@@ -40,6 +44,21 @@ COMMIT_S = 2.0
 """The time kept for the commit, at most a quarter of the caller's timeout. A batch with less time left is refused, so
 that overload does not leave outcomes unknown."""
 STATUS_SLICE = 100
+
+
+@dataclass(slots=True)
+class _Item:
+    """One submission of a batch. Each stage of `Intake.submit` either gives it an outcome or passes it on."""
+
+    task: TaskSubmission
+    outcome: SubmitOutcome | None = None
+    is_webhook_event: bool = False
+    """Its idempotency key must be remembered for longer than its task is kept."""
+    needs_charge: bool = False
+    gateway: str = ""
+    """The instance whose submission quota it also counts against, if any."""
+    quota_refusal: CoordinatorError | None = None
+    """It becomes the outcome unless the owner finds that the task exists already."""
 
 
 class Intake:
@@ -77,73 +96,119 @@ class Intake:
             Overloaded, TooFewReplicas: None was accepted.
             OutcomeUnknown: The owner was discarded.
         """
-        tasks, loop = list(request.tasks), asyncio.get_running_loop()
-        refuse_at_s = loop.time() + left_s - min(COMMIT_S, left_s / 4) if left_s else float("inf")
+        tasks = list(request.tasks)
+        if not tasks:
+            return []
+        refuse_at_s = math.inf
+        if left_s:
+            refuse_at_s = asyncio.get_running_loop().time() + left_s - min(COMMIT_S, left_s / 4)
         for task in tasks:
             model.add_nonce(task)
+            # Malformed names fail the whole call, because they decide which owner it is for.
             if task.user:
                 check_key(task.user, "user")
             if task.parent_id:
                 model.task_hash(task.parent_id)
-        if not tasks:
-            return []
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, tasks))
         credentials = [each.credential for each in tasks]
         callers = await self._callers.identify_each(peer, credentials, "SubmitTasks", constraints)
         policy = await self._quotas.policy_cache.get()
         # Last, because a router retries NotPrimary for the first submission only if the whole call fails with it.
         owner = await self._owners.at(key_hash(model.home_of(tasks[0])))
-        outcomes: dict[int, SubmitOutcome] = {}
-        gateways: dict[int, str] = {}
-        events: list[int] = []
-        pending = dict(enumerate(tasks))
-        for index, (task, caller) in enumerate(zip(tasks, callers, strict=True)):
-            if isinstance(caller, CoordinatorError):
-                outcomes[index] = SubmitOutcome(error=encode_error(caller))
-                continue
-            try:
-                caller.restrict(task, catalog, self._settings)
-                self._driver.apply(_identify, owner, task, caller)
-            except CoordinatorError as error:
-                outcomes[index] = SubmitOutcome(error=encode_error(error))
-                audit_refusal(caller.name, "SubmitTasks", error)
-                continue
-            gateway = (peer.id if peer else request.instance_id) if caller.kind == "token" else ""
-            if not task.is_check and not task.is_counted and policy.is_limited(("submissions",), task.user, gateway):
-                gateways[index] = gateway
-            if task.credential.is_webhook and task.remember_s > 0 and not task.is_check:
-                events.append(index)
-            task.ClearField("credential")
+
+        gateway = peer.id if peer else request.instance_id
+        items = [
+            self._authorize(task, caller, owner=owner, catalog=catalog, policy=policy, gateway=gateway)
+            for task, caller in zip(tasks, callers, strict=True)
+        ]
+        await self._process(items, owner=owner, catalog=catalog, may_defer=request.may_defer, refuse_at_s=refuse_at_s)
+        return [item.outcome for item in items]  # type: ignore[misc]  # Each has one by now.
+
+    def _authorize(
+        self,
+        task: TaskSubmission,
+        caller: Caller | CoordinatorError,
+        *,
+        owner: Owner,
+        catalog: Catalog,
+        policy: QuotaRules,
+        gateway: str,
+    ) -> _Item:
+        """Check that the caller may submit a task, give the task its id, and note which later stages it needs."""
+        if isinstance(caller, CoordinatorError):
+            return _Item(task, SubmitOutcome(error=encode_error(caller)))
+        try:
+            caller.restrict(task, catalog, self._settings)
+            self._driver.apply(_identify, owner, task, caller)
+        except CoordinatorError as error:
+            audit_refusal(caller.name, "SubmitTasks", error)
+            return _Item(task, SubmitOutcome(error=encode_error(error)))
+        item = _Item(task, gateway=gateway if caller.kind == "token" else "")
+        if not task.is_check:
+            item.needs_charge = not task.is_counted and policy.is_limited(("submissions",), task.user, item.gateway)
+            item.is_webhook_event = task.credential.is_webhook and task.remember_s > 0
+        task.ClearField("credential")
+        return item
+
+    async def _process(
+        self, items: list[_Item], *, owner: Owner, catalog: Catalog, may_defer: bool, refuse_at_s: float
+    ) -> None:
+        """Give every item an outcome: look up webhook events, validate, charge, store, and record the events."""
+        events = [item for item in items if item.is_webhook_event]
         if events:
-            outcomes |= await _delivery_outcomes({index: self._deliveries.find_task(tasks[index]) for index in events})
-        # This precedes the charge, because a deferred submission arrives again.
-        if outcomes:
-            pending = {index: task for index, task in pending.items() if index not in outcomes}
-        screened = await self.arguments.screen(list(pending.values()), catalog, request.may_defer)
-        for index, outcome in zip(list(pending), screened, strict=True):
-            if outcome:
-                outcomes[index] = outcome
-                del pending[index]
-        refusals: dict[int, CoordinatorError | None] = {}
-        if gateways and (indexes := [index for index in gateways if index in pending]):
-            charged = await asyncio.gather(*(self._charge(tasks[index], gateways[index]) for index in indexes))
-            refusals = dict(zip(indexes, charged, strict=True))
-        if pending:
-            try:
-                if loop.time() > refuse_at_s:
-                    raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
-                self._owners.check_writable(owner, adds_tasks=True)
-            except Overloaded:
-                # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
-                if not self._driver.apply(_are_stored, owner, pending.values()):
-                    raise
-            await self._driver.settle_all(self._driver.apply(_accept, owner, pending, refusals, outcomes))
+            await asyncio.gather(*map(self._look_up_event, events))
+
+        # Validation precedes the charge, because a deferred submission arrives again.
+        unchecked = [item for item in items if item.outcome is None]
+        refusals = await self.arguments.screen([item.task for item in unchecked], catalog, may_defer)
+        valid = []
+        charges = []
+        for item, refusal in zip(unchecked, refusals, strict=True):
+            item.outcome = refusal
+            if refusal is None:
+                valid.append(item)
+                if item.needs_charge:
+                    charges.append(self._charge_item(item))
+        if charges:
+            await asyncio.gather(*charges)
+        if not valid:
+            return
+
+        try:
+            if asyncio.get_running_loop().time() > refuse_at_s:
+                raise Overloaded(f"worker {self._owners.worker_id} is overloaded; try again later", 1.0)
+            self._owners.check_writable(owner, adds_tasks=True)
+        except Overloaded:
+            # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
+            if not self._driver.apply(_are_stored, owner, valid):
+                raise
+        changed_homes = self._driver.apply(_accept, owner, valid)
+        await self._driver.settle_all(changed_homes)
+
         if events:
-            accepted = [each for each in events if each in pending and outcomes[each].id]
-            outcomes |= await _delivery_outcomes(
-                {each: self._deliveries.record(tasks[each], outcomes[each].id) for each in accepted}
-            )
-        return [outcomes[index] for index in range(len(tasks))]
+            await asyncio.gather(*(self._record_event(item) for item in valid if item.is_webhook_event))
+
+    async def _look_up_event(self, item: _Item) -> None:
+        """Answer a webhook event as a duplicate if it has been delivered before."""
+        try:
+            task_id = await asyncio.wait_for(self._deliveries.find_task(item.task), DELIVERY_TIMEOUT_S)
+        except (CoordinatorError, TimeoutError) as error:
+            item.outcome = _deliveries_unavailable(error)
+            return
+        if task_id:
+            item.outcome = SubmitOutcome(id=task_id, is_duplicate=True)
+
+    async def _record_event(self, item: _Item) -> None:
+        """Remember a webhook event, if it has become a task."""
+        if item.outcome is None or not item.outcome.id:
+            return
+        try:
+            await asyncio.wait_for(self._deliveries.record(item.task, item.outcome.id), DELIVERY_TIMEOUT_S)
+        except (CoordinatorError, TimeoutError) as error:
+            item.outcome = _deliveries_unavailable(error)
+
+    async def _charge_item(self, item: _Item) -> None:
+        item.quota_refusal = await self._charge(item.task, item.gateway)
 
     async def _charge(self, task: TaskSubmission, gateway: str) -> CoordinatorError | None:
         """Count a submission, or return why it is refused."""
@@ -155,8 +220,8 @@ class Intake:
         except CoordinatorError as error:
             return error
         if not decision.allowed:
-            delay_s, is_user_limit = decision.throttle_delay_ms / 1000, decision.scope == "user"
-            return QuotaExceeded(f"{decision.reason}; try again later", delay_s, is_user_limit=is_user_limit)
+            delay_s = decision.throttle_delay_ms / 1000
+            return QuotaExceeded(f"{decision.reason}; try again later", delay_s, is_user_limit=decision.scope == "user")
         return None
 
     async def apply_letters(self, place: int, sent: Sequence[Letter]) -> list[AttemptReply]:
@@ -172,7 +237,8 @@ class Intake:
         """Return the statuses of those tasks that this worker would own, once they are durable."""
         statuses: list[tuple[Home, TaskStatus]] = []
         for count, task_id in enumerate(task_ids, 1):
-            if owner := self._owners.node.owner_at(model.task_hash(task_id)):
+            owner = self._owners.node.owner_at(model.task_hash(task_id))
+            if owner:
                 statuses.append((owner.gate_of(task_id), self._driver.apply(queries.status_of, owner, task_id)))
             if count % STATUS_SLICE == 0:
                 await asyncio.sleep(0)
@@ -183,13 +249,16 @@ class Intake:
 
     async def check_arguments(self, submission: TaskSubmission) -> None:
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, [submission]))
-        for outcome in filter(None, await self.arguments.screen([submission], catalog, may_defer=False)):
-            raise error_of_detail(outcome.error)
+        (refusal,) = await self.arguments.screen([submission], catalog, may_defer=False)
+        if refusal:
+            raise error_of_detail(refusal.error)
 
     async def charge(self, submission: TaskSubmission) -> None:
-        is_limited = (await self._quotas.policy_cache.get()).is_limited(("submissions",), submission.user, "")
-        if is_limited and (refusal := await self._charge(submission, "")):
-            raise refusal
+        policy = await self._quotas.policy_cache.get()
+        if policy.is_limited(("submissions",), submission.user, ""):
+            refusal = await self._charge(submission, gateway="")
+            if refusal:
+                raise refusal
 
     async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
         if self._owners.node.owner_at(key_hash):
@@ -202,9 +271,11 @@ class Intake:
 
 def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
     """Give a submission its id. Raises NotPrimary if it has another owner, or like `Caller.check_access`."""
-    if owner.is_closed or not owner.first_hash <= key_hash(name := model.home_of(task)) <= owner.last_hash:
+    home_name = model.home_of(task)
+    if owner.is_closed or not owner.first_hash <= key_hash(home_name) <= owner.last_hash:
         raise NotPrimary("the task belongs to another shard")
-    caller.check_access(home := owner.home(name))
+    home = owner.home(home_name)
+    caller.check_access(home)
     if task.thread:
         threads.find(home, task.thread, caller.scope)
     # With the generation, an erasure from now on refuses this id.
@@ -212,53 +283,42 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
     task.id = model.new_task_id(task, owner.context.grants.keys().task_id_key, task.generation)
 
 
-def _are_stored(owner: Owner, tasks: Iterable[TaskSubmission]) -> bool:
-    return not owner.is_closed and all(owner.row(owner.gate_of(each.id), each.id) for each in tasks)
+def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
+    task_ids = [item.task.id for item in items]
+    return not owner.is_closed and all(owner.row(owner.gate_of(task_id), task_id) for task_id in task_ids)
 
 
-def _accept(
-    owner: Owner,
-    pending: Mapping[int, TaskSubmission],
-    refusals: Mapping[int, CoordinatorError | None],
-    outcomes: dict[int, SubmitOutcome],
-) -> set[Home]:
-    """Store submissions, each unless its quota has refused it. Add their outcomes, and return their homes."""
+def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
+    """Store submissions, each unless its quota has refused it. Set their outcomes, and return their homes."""
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
     homes: set[Home] = set()
     new_nonces: set[str] = set()
     now_ms = owner.clock.wall_ms()
-    for index, task in pending.items():
+    for item in items:
+        task = item.task
         try:
-            homes.add(home := owner.home(model.home_of(task)))
+            home = owner.home(model.home_of(task))
+            homes.add(home)
             home.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
-            if (refusal := refusals.get(index)) and not owner.row(home, task.id):
-                raise refusal
+            if item.quota_refusal and not owner.row(home, task.id):
+                raise item.quota_refusal
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
-            if is_new := owner.accept(task, is_in_order=is_in_order, now_ms=now_ms):
+            is_new = owner.accept(task, is_in_order=is_in_order, now_ms=now_ms)
+            if is_new:
                 new_nonces.add(task.nonce)
-            outcomes[index] = SubmitOutcome(id=task.id, is_duplicate=not is_new)
-            if task.thread and (row := owner.row(home, task.id)):
+            item.outcome = SubmitOutcome(id=task.id, is_duplicate=not is_new)
+            row = owner.row(home, task.id) if task.thread else None
+            if row:
                 if not is_new and not threads.has_turn(home, row.task):
                     raise InvalidRequest("the message was posted to a thread that is deleted now; give it another id")
-                outcomes[index].thread_position = row.task.thread_position
+                item.outcome.thread_position = row.task.thread_position
         except CoordinatorError as error:
-            outcomes[index] = SubmitOutcome(error=encode_error(error))
+            item.outcome = SubmitOutcome(error=encode_error(error))
     return homes
 
 
-async def _delivery_outcomes(calls: Mapping[int, Awaitable[str | None]]) -> dict[int, SubmitOutcome]:
-    """Run calls of `Deliveries`, and return an outcome for each that finds an earlier task or fails."""
-    outcomes: dict[int, SubmitOutcome] = {}
-
-    async def run(index: int) -> None:
-        try:
-            if task_id := await asyncio.wait_for(calls[index], DELIVERY_TIMEOUT_S):
-                outcomes[index] = SubmitOutcome(id=task_id, is_duplicate=True)
-        except (CoordinatorError, TimeoutError) as error:
-            problem = f"the record of webhook events is unavailable ({type(error).__name__}); deliver the event again"
-            outcomes[index] = SubmitOutcome(error=encode_error(OutcomeUnknown(problem)))
-
-    await asyncio.gather(*map(run, calls))
-    return outcomes
+def _deliveries_unavailable(error: Exception) -> SubmitOutcome:
+    problem = f"the record of webhook events is unavailable ({type(error).__name__}); deliver the event again"
+    return SubmitOutcome(error=encode_error(OutcomeUnknown(problem)))

@@ -54,7 +54,9 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
     async def PutSchedule(
         self, request: schedule_pb2.PutScheduleRequest, context: Context
     ) -> schedule_pb2.PutScheduleResponse:
-        user, name, sent = request.user, request.name, request.definition
+        user = request.user
+        name = request.name
+        sent = request.definition
         scope = await self._scope(user, request.token, context)
         model.check_name(name)
         definition = ScheduleDefinition(
@@ -64,8 +66,11 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         await calculate(definition.timing, model.check_definition, definition)
         if definition.timing.is_loop and name != definition.task:
             raise InvalidRequest(f"a loop's schedule is named after its task; use {definition.task!r}, not {name!r}")
+        # Check the submission that a run would make, as if the caller made it now.
         check = decide.submission(user, name, definition)
-        check.idempotency_key, check.schedule, check.is_check = "", "", True
+        check.is_check = True
+        check.idempotency_key = ""
+        check.schedule = ""
         await self._router.on_behalf_of(lambda: _credential(request.token)).submit(check)
         definition.priority_max = parse_priority(scope.priority_max)
         while True:
@@ -87,8 +92,8 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
     async def ListSchedules(
         self, request: schedule_pb2.ListSchedulesRequest, context: Context
     ) -> schedule_pb2.ListSchedulesResponse:
-        user = request.user
-        found = await self._find(user, request.name, scope := await self._scope(user, request.token, context))
+        scope = await self._scope(request.user, request.token, context)
+        found = await self._find(request.user, request.name, scope)
         return schedule_pb2.ListSchedulesResponse(schedules=[_describe(each, scope) for each in found])
 
     async def ChangeSchedules(
@@ -132,7 +137,8 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
 
     async def _read(self, user: str, name: str) -> list[tuple[Rows, Task | None]]:
         """Return one schedule by name, or all if that is empty, each with the end of its run if its status lacks it."""
-        owner, driver = await self._owners.at(key_hash(user)), self._owners.driver
+        owner = await self._owners.at(key_hash(user))
+        driver = self._owners.driver
         home = driver.apply(owner.home, user)
 
         def read() -> list[tuple[Rows, Task | None]]:
@@ -152,23 +158,25 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             model.check_name(name)
         found = []
         for rows, ended in await self._read(user, name):
-            if (task := (rows.definition or rows.status.finished).task) and scope.lists(task):
-                if rows.definition is not None and not decide.is_adopted(rows):
-                    await calculate(rows.definition.timing, decide.adopt, user, rows)
-                if ended is not None:
-                    await calculate(rows.status.timing, decide.finish, user, rows, ended)
-                found.append(rows)
+            definition = rows.definition or rows.status.finished
+            if not definition.task or not scope.lists(definition.task):
+                continue
+            if rows.definition is not None and not decide.is_adopted(rows):
+                await calculate(rows.definition.timing, decide.adopt, user, rows)
+            if ended is not None:
+                await calculate(rows.status.timing, decide.finish, user, rows, ended)
+            found.append(rows)
         return found
 
 
 def _describe(rows: Rows, scope: Scope) -> schedule_pb2.ScheduleInfo:
     """Describe a schedule. For a user's token, hide the error texts, because an exception can contain anything."""
-    status = (info := decide.describe(rows)).status
+    info = decide.describe(rows)
+    status = info.status
     if scope.user is not None and status.last_error:
         status.last_error = "a run has not succeeded"
-        status.last_run.error = (
-            status.last_run.error and f"the run has not succeeded; its id is {status.last_run.task_id}"
-        )
+        if status.last_run.error:
+            status.last_run.error = f"the run has not succeeded; its id is {status.last_run.task_id}"
     return info
 
 

@@ -16,9 +16,6 @@ from coordinator.common.model.errors import (
     Forbidden,
     InvalidRequest,
     NotPrimary,
-    OutcomeUnknown,
-    Refused,
-    TaskNotFound,
 )
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
@@ -32,15 +29,15 @@ from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.data.state.writes import check_user
-from worker_agent.tasks.dispatcher.instances import AttachedInstance
-from worker_agent.tasks.dispatcher.queues import QueueEntry
-from worker_agent.tasks.owner import queries, resident_admin, retention, schedules, secrets, threads
+from worker_agent.tasks.owner import queries, resident_admin, schedules, secrets, threads
 from worker_agent.tasks.owner.host import Owners, ranges_of
-from worker_agent.tasks.owner.jobs import connect
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.rows import PAGE_ROWS, Home
+from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
-from worker_agent.tasks.rpc.constraints import confine_frame, confine_hello
+from worker_agent.tasks.rpc.constraints import confine_hello
+from worker_agent.tasks.rpc.dead_letters import Resolution
+from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.telemetry.unserved import Unserved
@@ -48,9 +45,6 @@ from worker_agent.telemetry.unserved import Unserved
 T = TypeVar("T")
 PARSED_HERE_BYTES = 2 << 10
 """A larger signal is checked off the loop that serves shards."""
-UNSENT_BYTES_MAX = 32 << 20
-"""The worker stops reading an instance's frames while this many bytes wait to be sent to it."""
-CONCURRENT_CALLS = 50
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
@@ -97,8 +91,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)
         if request.is_routed:
-            peer, constraints = caller_of(context), constraints_of_caller(context)
-            started_s = (loop := asyncio.get_running_loop()).time()
+            peer = caller_of(context)
+            constraints = constraints_of_caller(context)
+            loop = asyncio.get_running_loop()
+            started_s = loop.time()
             try:
                 outcomes = await self._intake.submit(request, peer, constraints, context.time_remaining())
             finally:  # What cannot be deferred may have arguments that take long to validate.
@@ -107,7 +103,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             return task_pb2.SubmitTasksResponse(outcomes=outcomes)
         _check_not_routed(request, (each.credential for each in request.tasks))
         caller = await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "SubmitTasks")
-        for submission in (tasks := list(request.tasks)):
+        tasks = list(request.tasks)
+        for submission in tasks:
             caller.check_origin(submission)
         return task_pb2.SubmitTasksResponse(
             outcomes=[
@@ -127,32 +124,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         task = await self._with_task(caller, request.id, describe)
         if request.adds_descendants:
-            task.tokens, task.output_tokens = await self._total_tokens(request.id)
+            task.tokens, task.output_tokens = await total_tokens(self._owners, self._router, request.id)
         return task_pb2.GetTaskResponse(task=caller.redact(task))
-
-    async def _total_tokens(self, task_id: str) -> tuple[float, float]:
-        """Add up the tokens of all stages of a task and of their descendants, except for detached ones."""
-        tokens, output_tokens, pending = 0.0, 0.0, [(task_id, "")]
-        owner = await self._owners.at(place := model.task_hash(task_id))
-
-        async def visit(each_id: str, after: str) -> tuple[float, float]:
-            with suppress(TaskNotFound):  # It was refused, or has been deleted.
-                if model.task_hash(each_id) != place:
-                    return await self._router.total_tokens(each_id)
-                home, row = self._driver.apply(owner.find, each_id)
-                page = self._driver.apply(queries.children_of, home, row, after)
-                pending.extend((child_id, "") for child_id, is_counted in page if is_counted)
-                pending.extend([(each_id, page[-1][0])] if len(page) == PAGE_ROWS else [])
-                if not after:
-                    pending.extend([(row.task.next_task_id, "")] if row.task.next_task_id else [])
-                    return row.task.tokens, row.task.output_tokens
-            return 0, 0
-
-        while batch := pending[-CONCURRENT_CALLS:]:
-            del pending[-CONCURRENT_CALLS:]
-            for total, output in await asyncio.gather(*(visit(*each) for each in batch)):
-                tokens, output_tokens = tokens + total, output_tokens + output
-        return tokens, output_tokens
 
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")
@@ -166,7 +139,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             page = await self._with_task(caller, request.id, read)
         else:
             page = await self._router.read_journal(request.id, request.log, request.after)
-        if request.credential.WhichOneof("kind") or ((peer := caller_of(context)) and peer.role not in STATE_CONTENTS):
+        if request.credential.WhichOneof("kind") or not _may_read_state(context):
             for entry in page.entries:
                 if entry.kind in ("inputs", "read", "value"):  # Copies of state, which this caller may not read.
                     entry.value = ""
@@ -247,12 +220,18 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             return await self._router.list_tasks(request)
         if caller.scope.user in (None, request.user):  # A user learns nothing about another.
             await check_user_access(self._owners, caller, request.user)
-        owners = [await self._owners.at(key_hash(request.user))] if request.user else await self._owners.confirmed()
+        owners = await self._owners_of(request.user)
         if caller.scope.user is None:
             return await self._list(owners, request, caller)
         # A listing can read thousands of records, so one user gets one at a time.
         async with self._listing.setdefault(caller.scope.user, asyncio.Lock()):
             return await self._list(owners, request, caller)
+
+    async def _owners_of(self, user: str) -> list[Owner]:
+        """Return the owner of a user, or without one, all owners of this worker."""
+        if user:
+            return [await self._owners.at(key_hash(user))]
+        return await self._owners.confirmed()
 
     async def _list(
         self, owners: list[Owner], request: task_pb2.ListTasksRequest, caller: Caller
@@ -281,13 +260,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: task_pb2.ListResidentsRequest, context: Context
     ) -> task_pb2.ListResidentsResponse:
         if request.is_routed:
-            owners = [await self._owners.at(key_hash(request.user))] if request.user else await self._owners.confirmed()
+            owners = await self._owners_of(request.user)
             page = task_pb2.ListResidentsResponse(ranges=ranges_of(owners))
             steps = resident_admin.list_residents(owners, request, page)
             await self._fill_page(owners, steps, lambda: [each.task_id for each in page.residents if each.task_id])
         else:
             page = await self._router.list_residents(request)
-        if (peer := caller_of(context)) and peer.role not in STATE_CONTENTS:
+        if not _may_read_state(context):
             for each in page.residents:
                 each.error = ""
         return page
@@ -319,7 +298,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         owner = await self._owners.at(key_hash(request.user))
         if is_change:
             self._owners.check_writable(owner)
-        caller.check_access(home := self._driver.apply(owner.home, request.user))
+        home = self._driver.apply(owner.home, request.user)
+        caller.check_access(home)
         return await self._driver.ask(home, partial(action, home, caller.scope), is_change=is_change)
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:
@@ -375,57 +355,12 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         caller = await self._caller(request, context, "ResolveDeadLetters")
         if not request.is_routed:
             return task_pb2.ResolveDeadLettersResponse(count=await self._router.resolve_dead_letters(request))
-        response, refusals = task_pb2.ResolveDeadLettersResponse(), list[Refused]()
-
-        def resolve(home: Home, row: TaskRow) -> None:
-            if (row := home.owner.current(home, row)).task.state in model.REDRIVABLE_STATES:
-                try:
-                    (retention.delete if request.drop else home.owner.redrive)(home, row)
-                    response.count += 1
-                except Refused as error:
-                    refusals.append(error)
-                home.cut()
-            elif row.task.pauses and not request.drop:
-                resume(home.owner.entries.get(row.task.id))
-
-        def resume(entry: QueueEntry | None) -> None:
-            if entry and request.pool in ("", entry.pool) and request.queue in ("", entry.queue):
-                self._driver.apply(entry.owner.resume, entry)
-                response.count += 1
-
+        resolution = Resolution(self._owners, request)
         for task_id in request.ids:
-            await self._with_task(caller, task_id, resolve, is_change=True)
+            await self._with_task(caller, task_id, resolution.resolve, is_change=True)
         if request.all:
-            queries.check_queue(request.queue)
-            response.ranges.extend(ranges_of(owners := await self._owners.confirmed()))
-            if request.paused:
-                for pool in self._owners.node.dispatcher.pools.values():
-                    for entry in pool.obstacles.paused:
-                        resume(entry)
-                return response
-            kind = "expired" if request.expired else "failed"
-
-            def resolve_page(home: Home, after: str) -> str:
-                rows, after = queries.indexed_rows(home, kind, after)
-                for row in rows:
-                    if request.pool in ("", row.task.pool) and request.queue in (
-                        "",
-                        model.CLASSES[row.task.priority].queue,
-                    ):
-                        resolve(home, row)
-                return after
-
-            async def resolve_home(home: Home) -> None:
-                after = await self._driver.ask(home, partial(resolve_page, home, ""), is_change=True)
-                while after:
-                    after = await self._driver.ask(home, partial(resolve_page, home, after), is_change=True)
-
-            homes = [home for owner in owners for home in owner.homes.values() if queries.has_tasks(home, kind)]
-            for start in range(0, len(homes), CONCURRENT_CALLS):
-                await asyncio.gather(*map(resolve_home, homes[start : start + CONCURRENT_CALLS]))
-        if refusals:
-            raise refusals[0]
-        return response
+            await resolution.resolve_all()
+        return resolution.finish()
 
     async def GetPoolStats(
         self, request: task_pb2.GetPoolStatsRequest, context: Context
@@ -456,59 +391,23 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def Attach(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request_iterator: AsyncIterator[dispatch_pb2.InstanceFrame], context: Context
     ) -> None:
-        frames, node = aiter(request_iterator), self._owners.node
-        if (first := await anext(frames, None)) is None or not (hello := first.hello).instance_id:
+        frames = aiter(request_iterator)
+        first = await anext(frames, None)
+        if first is None or not first.hello.instance_id:
             raise InvalidRequest("the first frame must have a hello")
-        if (caller := caller_of(context)) and caller.id != hello.instance_id:
-            raise Forbidden(f"{caller.uri} may not attach as instance {hello.instance_id!r}")
-        constraints, has_frame, is_drained = constraints_of_caller(context), asyncio.Event(), asyncio.Event()
-        confine_hello(hello, constraints, context.peer())
-        wake = has_frame.set
-        is_stateless = constraints is not None and not constraints.holds_shards
-        instance = self._driver.apply(node.connect, hello, is_stateless, wake)
-
-        async def read() -> None:
-            frame: dispatch_pb2.InstanceFrame | None = first
-            while frame is not None and instance.wake is wake:
-                if instance.is_stateless:
-                    if names := {each.pool for each in frame.offers}:
-                        await self._router.catalog.get(lambda catalog: names <= {*catalog.pools})
-                    weight = self._instance_weight(instance.id)
-                    confine_frame(frame, instance.id, constraints, weight, node.context.catalog)
-                if instance.wake is wake:
-                    self._driver.apply(node.on_frame, instance, frame)
-                while instance.unsent_bytes > UNSENT_BYTES_MAX:
-                    is_drained.clear()
-                    await is_drained.wait()
-                frame = await anext(frames, None)
-
-        ends = [asyncio.create_task(read()), asyncio.create_task(self._owners.closed.wait())]
-        for each in ends:
-            each.add_done_callback(lambda _: has_frame.set())
-        verifying = asyncio.create_task(_verify_address(instance, hello))
-        try:
-            while instance.wake is wake and not (ends[0].done() or ends[1].done()):
-                has_frame.clear()
-                if (frame := instance.take_frame()) is None:
-                    is_drained.set()
-                    await has_frame.wait()
-                else:
-                    await context.write(frame)
-            if ends[0].done():
-                ends[0].result()
-            raise OutcomeUnknown(f"worker {self._owners.worker_id} has ended the stream")
-        finally:
-            for task in (*ends, verifying):
-                task.cancel()
-            if instance.wake is wake:
-                self._driver.apply(node.disconnect, instance)
+        caller = caller_of(context)
+        if caller and caller.id != first.hello.instance_id:
+            raise Forbidden(f"{caller.uri} may not attach as instance {first.hello.instance_id!r}")
+        constraints = constraints_of_caller(context)
+        confine_hello(first.hello, constraints, context.peer())
+        stream = InstanceStream(self._owners, self._router.catalog, constraints, self._instance_weight)
+        await stream.serve(first, frames, context.write)
 
 
-async def _verify_address(instance: AttachedInstance, hello: dispatch_pb2.InstanceHello) -> None:
-    """Store an instance's address if it accepts a connection. Only then does a later refusal show that it is dead."""
-    with suppress(OSError, ValueError, InvalidRequest):
-        if hello.address and (address := await connect(hello.address)) and instance.incarnation == hello.incarnation:
-            instance.address = address
+def _may_read_state(context: Context) -> bool:
+    """Return whether the caller's certificate may see the contents of users' state."""
+    peer = caller_of(context)
+    return peer is None or peer.role in STATE_CONTENTS
 
 
 def _check_not_routed(request: Any, credentials: Iterable[task_pb2.TaskCredential]) -> None:

@@ -23,6 +23,14 @@ class Delivery(NamedTuple):
     tag: int = 0
 
 
+class Settlement(NamedTuple):
+    """A message that may leave the broker."""
+
+    delivery: Delivery
+    dead_letter: bytes | None = None
+    """None if it has become a task."""
+
+
 class Broker(Protocol):
     """One connection to a source. It never retries. Failures raise BackendUnavailable, without any password."""
 
@@ -32,7 +40,7 @@ class Broker(Protocol):
     async def window(self) -> list[Delivery]:
         """Return the first unsettled messages in order, including those returned before, or none after a short wait."""
 
-    async def settle(self, settled: Sequence[tuple[Delivery, bytes | None]]) -> None:
+    async def settle(self, settled: Sequence[Settlement]) -> None:
         """Remove messages, each after storing its dead letter if it has one."""
 
     async def close(self) -> None:
@@ -68,5 +76,6 @@ class BrokerAddress:
         except Exception as error:  # Both libraries also raise built-in errors on a closed connection.
             raise self.unavailable(str(error) or type(error).__name__) from None
         finally:
-            if (task := asyncio.current_task()) and task.cancelling():  # Whatever the library has made of it.
+            task = asyncio.current_task()
+            if task and task.cancelling():  # Our own cancellation, which the library may have turned into an error.
                 raise asyncio.CancelledError

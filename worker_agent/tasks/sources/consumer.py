@@ -28,7 +28,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import SourceSettings
-from worker_agent.tasks.sources.broker import Delivery
+from worker_agent.tasks.sources.broker import Delivery, Settlement
 from worker_agent.tasks.sources.message import dead_letter, parse_message
 
 
@@ -50,34 +50,39 @@ class Consumer:
         self.delay = ""
         """Why a message of the last window has to wait, or ""."""
 
-    async def submit(self, window: Sequence[Delivery]) -> list[tuple[Delivery, bytes | None]]:
-        """Return the messages to settle, each with its dead letter or None. Raises CoordinatorError in an outage."""
+    async def submit(self, window: Sequence[Delivery]) -> list[Settlement]:
+        """Return the messages to settle. Raises CoordinatorError in an outage."""
         self._known = await in_thread(self._parse, [each.body for each in window])
-        settled: list[tuple[Delivery, bytes | None]] = []
+        settled: list[Settlement] = []
         valid: list[tuple[Delivery, _Pending]] = []
         for delivery in window:
-            if isinstance(parsed := self._known[delivery.body], bytes):
-                settled.append((delivery, parsed))
+            parsed = self._known[delivery.body]
+            if isinstance(parsed, bytes):
+                settled.append(Settlement(delivery, dead_letter=parsed))
             else:
                 valid.append((delivery, parsed))
+
         chained = _chain([pending for _, pending in valid])
         outcomes = await self._router.submit_many(list(chained.values()))
-        self.delay, refused = "", []
+        self.delay = ""
+        refused: list[tuple[Delivery, str]] = []
         for (index, submission), outcome in zip(chained.items(), outcomes, strict=True):
             delivery, pending = valid[index]
             if not isinstance(outcome, CoordinatorError):
-                settled.append((delivery, None))
+                settled.append(Settlement(delivery))
             elif _is_final(outcome):
                 refused.append((delivery, str(outcome)))
             else:
-                # Otherwise the retries in an overload would use up the user's quota.
-                pending.submission.is_counted |= not isinstance(outcome, QuotaExceeded | UnknownTask)
-                if not submission.after_nonce:
-                    self.delay = pending.delay = str(outcome)
+                if not isinstance(outcome, QuotaExceeded | UnknownTask):
+                    # It has been charged. The retries in an overload must not use up the user's quota.
+                    pending.submission.is_counted = True
+                if not submission.after_nonce:  # The user's later messages only report that they are out of order.
+                    pending.delay = str(outcome)
+                    self.delay = pending.delay
         if refused:
-            settled += await in_thread(lambda: [(each, dead_letter(each.body, reason)) for each, reason in refused])
-        for delivery, _ in settled:  # A copy that arrives later is a new submission.
-            self._known.pop(delivery.body, None)
+            settled += await in_thread(_as_dead_letters, refused)
+        for each in settled:  # A copy that arrives later is a new submission.
+            self._known.pop(each.delivery.body, None)
         return settled
 
     def _parse(self, bodies: Sequence[bytes]) -> dict[bytes, _Pending | bytes]:
@@ -93,17 +98,25 @@ class Consumer:
 def _chain(window: Sequence[_Pending]) -> dict[int, TaskSubmission]:
     """Return the submissions to send, by position. Leave out those that would only be refused as out of order."""
     chained: dict[int, TaskSubmission] = {}
-    last: dict[str, TaskSubmission] = {}
-    ended: set[str] = set()
+    last_nonces: dict[str, str] = {}
+    delayed_users: set[str] = set()
     for index, pending in enumerate(window):
         user = pending.submission.user
-        previous = last.get(user) if user else None  # Tasks without a user have no order.
-        if user not in ended:
-            submission = last[user] = chained[index] = copy(pending.submission)
-            submission.nonce, submission.after_nonce = secrets.token_hex(8), previous.nonce if previous else ""
+        if user in delayed_users:
+            continue
+        submission = copy(pending.submission)
+        submission.nonce = secrets.token_hex(8)
+        submission.after_nonce = last_nonces.get(user, "")
+        chained[index] = submission
+        if user:  # Tasks without a user have no order.
+            last_nonces[user] = submission.nonce
         if pending.delay:
-            ended.add(user)
+            delayed_users.add(user)
     return chained
+
+
+def _as_dead_letters(refused: Sequence[tuple[Delivery, str]]) -> list[Settlement]:
+    return [Settlement(delivery, dead_letter(delivery.body, reason)) for delivery, reason in refused]
 
 
 def _is_final(error: CoordinatorError) -> bool:

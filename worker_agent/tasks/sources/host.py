@@ -21,7 +21,8 @@ from worker_agent.data.state.embedded import locate_primary
 from worker_agent.data.state.interface import ShardHost
 from worker_agent.tasks.sources.broker import TIMEOUT_S, Broker
 
-RETRY_S, RETRY_S_MAX = 0.05, 1.0
+RETRY_S = 0.05
+RETRY_S_MAX = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -55,8 +56,8 @@ class Sources:
                     try:
                         locate_primary(self._shards, key_hash(source_key(source.name)))
                     except NotPrimary:
-                        if task := running.pop(source.name, None):
-                            task.cancel()
+                        if source.name in running:
+                            running.pop(source.name).cancel()
                             self._problems.pop(source.name, None)
                     else:
                         if source.name not in running:
@@ -89,14 +90,16 @@ class Sources:
 
         consumer = Consumer(source, self._router)
         while True:
-            if not (window := await broker.window()):
+            window = await broker.window()
+            if not window:
                 self._report(source, "")
                 continue
             await self._confirm_owner(source)
-            if settled := await consumer.submit(window):
+            settled = await consumer.submit(window)
+            if settled:
                 await broker.settle(settled)
                 backoff.reset()
-            self._report(source, consumer.delay and f"messages are waiting: {consumer.delay}")
+            self._report(source, f"messages are waiting: {consumer.delay}" if consumer.delay else "")
             if not settled:
                 await asyncio.sleep(backoff.next_s())
 
@@ -110,7 +113,9 @@ class Sources:
                 raise NotPrimary(f"shard {shard.shard_id} cannot confirm its primary") from None
 
     def _report(self, source: SourceSettings, problem: str) -> None:
-        problem, earlier = clean_note(problem), self._problems.get(source.name)
+        """Note a source's problem, or "" for none. Only the start and the end of a problem are logged."""
+        problem = clean_note(problem)
+        earlier = self._problems.get(source.name)  # None before the first report.
         if problem and not earlier:
             _log.warning("source %s: %s", source.name, problem)
         elif not problem and earlier != "":

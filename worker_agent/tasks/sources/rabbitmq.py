@@ -17,7 +17,7 @@ from yarl import URL
 
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.tasks.model import batches
-from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery
+from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery, Settlement
 
 PRIORITY_MAX = 10
 IDLE_S = 1.0
@@ -55,7 +55,8 @@ class Client:
         async with self._endpoint.request():
             dead = f"{self._queue}.dead"
             self._dead = await self._channel.declare_exchange(dead, aio_pika.ExchangeType.FANOUT, durable=True)
-            await (await self._channel.declare_queue(dead, durable=True)).bind(self._dead)
+            dead_queue = await self._channel.declare_queue(dead, durable=True)
+            await dead_queue.bind(self._dead)
             queue = await self._channel.declare_queue(
                 self._queue, durable=True, arguments={"x-queue-type": "classic", "x-max-priority": PRIORITY_MAX}
             )
@@ -72,8 +73,8 @@ class Client:
             raise self._endpoint.unavailable(self._failure)
         return next(batches(self._unsettled.values(), lambda each: len(each.body)), [])
 
-    async def settle(self, settled: Sequence[tuple[Delivery, bytes | None]]) -> None:
-        dead_letters = [dead_letter for _, dead_letter in settled if dead_letter]
+    async def settle(self, settled: Sequence[Settlement]) -> None:
+        dead_letters = [each.dead_letter for each in settled if each.dead_letter]
         async with self._endpoint.request():
             await asyncio.gather(*map(self._publish_dead, dead_letters))
             channel = await self._channel.get_underlay_channel()

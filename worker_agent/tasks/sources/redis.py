@@ -21,7 +21,7 @@ from redis.backoff import NoBackoff
 
 from coordinator.common.model.errors import BackendUnavailable
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery
+from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery, Settlement
 
 POLL_S = 0.05
 
@@ -63,12 +63,16 @@ class Client:
             self._redis = Redis.from_url(self._url, protocol=2, retry=Retry(NoBackoff(), 0), socket_timeout=None)
 
     async def window(self) -> list[Delivery]:
-        if not (bodies := await self._run(_FILL)):
+        bodies = await self._run(_FILL)
+        if not bodies:
             await asyncio.sleep(POLL_S)
         return [Delivery(body) for body in bodies]
 
-    async def settle(self, settled: Sequence[tuple[Delivery, bytes | None]]) -> None:
-        await self._run(_SETTLE, *(part for delivery, dead in settled for part in (delivery.body, dead or b"")))
+    async def settle(self, settled: Sequence[Settlement]) -> None:
+        arguments = []
+        for delivery, dead_letter in settled:
+            arguments += [delivery.body, dead_letter or b""]
+        await self._run(_SETTLE, *arguments)
 
     async def close(self) -> None:
         if self._redis is not None:

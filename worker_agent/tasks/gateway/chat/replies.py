@@ -92,11 +92,15 @@ class ChatError:
 def describe_chat_error(error: Exception) -> tuple[int, ChatError]:
     """Return the HTTP status and body for an error."""
     status, described = describe_error(error)
-    code, parameter = described.code, None
+    code = described.code
+    parameter = None
     if isinstance(error, InvalidParameter):
-        code, parameter = error.code, error.parameter
+        code = error.code
+        parameter = error.parameter
         status = {"model_not_found": 404, "ambiguous_retry": 409}.get(code, status)
-    elif status == 401 or isinstance(error, QuotaExceeded):
-        code = "invalid_api_key" if status == 401 else "rate_limit_exceeded"
+    elif status == 401:
+        code = "invalid_api_key"
+    elif isinstance(error, QuotaExceeded):
+        code = "rate_limit_exceeded"
     kind = _ERROR_TYPES.get(status, "server_error" if status >= 500 else "invalid_request_error")
     return status, ChatError(ChatProblem(described.message, kind, parameter, code))

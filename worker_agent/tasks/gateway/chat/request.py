@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import mimetypes
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NoReturn
 
@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.tasks.gateway.bodies import check_values, first_error
+from worker_agent.tasks.gateway.bodies import FileSource, check_values, first_error
 
 HINTS = frozenset(
     {
@@ -98,8 +98,8 @@ class TurnInput:
     """Identifies the whole request, including what is ignored."""
     text: str = ""
     """The message to post in a thread."""
-    files: Sequence[tuple[str, str, str]] = ()
-    """Its attachments: the source, media type and name of each."""
+    files: Sequence[FileSource] = ()
+    """Its attachments."""
 
 
 def parse_request(body: bytes) -> ChatRequest:
@@ -114,6 +114,42 @@ def parse_request(body: bytes) -> ChatRequest:
 def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = False) -> TurnInput:
     """Match a request with a task's parameters. Raises InvalidParameter."""
     parameters = json.loads(task.arguments_schema or "{}").get("properties", {})
+    arguments, ignored = _match_fields(request, task.name, parameters)
+
+    # A thread has its own history, so only the last message is posted to it.
+    takes_history = "messages" in parameters and not has_thread
+    used_messages = request.messages if takes_history else request.messages[-1:]
+    if any(map(_names_stored_file, used_messages)):
+        _refuse("file_id", "it could name another user's file at the provider, unlike inline `file_data`")
+    if takes_history:
+        arguments["messages"] = [each.model_dump(exclude_unset=True) for each in request.messages]
+    elif len(request.messages) > 1:
+        ignored.append("messages[:-1]")
+
+    text = ""
+    other_parts: list[dict[str, Any]] = []
+    if has_thread or "message" in parameters:
+        text, other_parts = _split(request.messages[-1])
+    if "message" in parameters and not has_thread:
+        arguments["message"] = text
+        if other_parts and not takes_history:
+            problem = "this agent takes images and files only in a thread; send an X-Thread-Id header, or only text"
+            raise InvalidParameter(problem, "messages", "unsupported_value")
+    try:
+        encoded = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
+    except ValueError:
+        raise InvalidParameter("the request contains a number that is not finite") from None
+    return TurnInput(
+        arguments=encoded,
+        ignored=sorted(ignored),
+        digest=hashlib.sha256(request.model_dump_json().encode()).hexdigest()[:32],
+        text=text,
+        files=[_file_of(part) for part in other_parts] if has_thread else [],
+    )
+
+
+def _match_fields(request: ChatRequest, task: str, parameters: Container[str]) -> tuple[dict[str, object], list[str]]:
+    """Return the request's further fields that the task takes, and the names of those that it ignores."""
     arguments: dict[str, object] = {}
     ignored = []
     for name, value in (request.model_extra or {}).items():
@@ -126,31 +162,17 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
         elif name in HINTS:
             ignored.append(name)
         elif value not in _DEFAULTS.get(name, ()):
-            _refuse(name, f"task {task.name} does not take it")
-    takes_all = "messages" in parameters and not has_thread
-    if any(map(_names_stored_file, request.messages if takes_all else request.messages[-1:])):
-        _refuse("file_id", "it could name another user's file at the provider, unlike inline `file_data`")
-    if takes_all:
-        arguments["messages"] = [each.model_dump(exclude_unset=True) for each in request.messages]
-    elif len(request.messages) > 1:
-        ignored.append("messages[:-1]")
-    text, others = _split(request.messages[-1]) if has_thread or "message" in parameters else ("", [])
-    if "message" in parameters and not has_thread:
-        arguments["message"] = text
-        if others and not takes_all:
-            problem = "this agent takes images and files only in a thread; send an X-Thread-Id header, or only text"
-            raise InvalidParameter(problem, "messages", "unsupported_value")
-    try:
-        encoded = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
-    except ValueError:
-        raise InvalidParameter("the request contains a number that is not finite") from None
-    digest = hashlib.sha256(request.model_dump_json().encode()).hexdigest()[:32]
-    return TurnInput(encoded, sorted(ignored), digest, text, [_file_of(each) for each in others if has_thread])
+            _refuse(name, f"task {task} does not take it")
+    return arguments, ignored
 
 
 def _names_stored_file(message: ChatMessage) -> bool:
     parts = message.content if isinstance(message.content, list) else []
-    return any(isinstance(each, dict) and each.get("file_id") for part in parts for each in (part, *part.values()))
+    for part in parts:
+        nested = [value for value in part.values() if isinstance(value, dict)]
+        if any(each.get("file_id") for each in (part, *nested)):
+            return True
+    return False
 
 
 def _split(message: ChatMessage) -> tuple[str, list[dict[str, Any]]]:
@@ -159,7 +181,8 @@ def _split(message: ChatMessage) -> tuple[str, list[dict[str, Any]]]:
         raise InvalidParameter('the last message must have the role "user" and content', "messages")
     if isinstance(message.content, str):
         return message.content, []
-    texts, others = [], []
+    texts = []
+    others = []
     for part in message.content:
         if part.get("type") == "text" and isinstance(part.get("text"), str):
             texts.append(part["text"])
@@ -168,16 +191,19 @@ def _split(message: ChatMessage) -> tuple[str, list[dict[str, Any]]]:
     return "\n".join(texts), others
 
 
-def _file_of(part: dict[str, Any]) -> tuple[str, str, str]:
+def _file_of(part: dict[str, Any]) -> FileSource:
     match part:
         case {"type": "image_url", "image_url": {"url": str(url)}} if url.startswith("data:"):
-            return url, "", ""
+            return FileSource(url)
         case {"type": "image_url", "image_url": {"url": str(url)}} if url.startswith(("https://", "http://")):
-            return url, "image/jpeg", ""  # Nobody says which type it has. The provider that fetches it finds out.
+            return FileSource(
+                url, "image/jpeg"
+            )  # Nobody says which type it has. The provider that fetches it finds out.
         case {"type": "file", "file": {"file_data": str(data), "filename": str(name)}}:
-            return data, "" if data.startswith("data:") else mimetypes.guess_type(name)[0] or "", name
+            guessed_type = "" if data.startswith("data:") else mimetypes.guess_type(name)[0]
+            return FileSource(data, guessed_type or "", name)
         case {"type": "input_audio", "input_audio": {"data": str(data), "format": str(kind)}}:
-            return data, f"audio/{kind}", ""
+            return FileSource(data, f"audio/{kind}")
     problem = f"invalid part of type {part.get('type')!r:.100}; send text, an image's URL, or a named file or audio"
     raise InvalidParameter(problem, "messages", "unsupported_value")
 

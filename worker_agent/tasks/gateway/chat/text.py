@@ -33,8 +33,10 @@ class ReplyText:
         new = []
         for output in outputs:
             for index in output.retracted:
-                self._is_in_step &= not self._pieces.pop(index, "")
-            if piece := self._piece(output.value):
+                if self._pieces.pop(index, ""):
+                    self._is_in_step = False
+            piece = self._piece(output.value)
+            if piece:
                 self._pieces[output.index] = piece
                 new.append(piece)
         return "".join(new)
@@ -50,9 +52,11 @@ class ReplyText:
         """
         new = self.add(outputs)
         if not self._is_in_step:
-            sent, emitted = "".join(self._sent), self.emitted
+            sent = "".join(self._sent)
+            emitted = self.emitted
             self._is_in_step = emitted.startswith(sent)
-            if not self._is_in_step and not sent.startswith(emitted):
+            is_catching_up = sent.startswith(emitted)
+            if not self._is_in_step and not is_catching_up:
                 raise self._retracted()
             new = emitted[len(sent) :]
         self._sent.append(new)
@@ -83,7 +87,8 @@ class Reasoning(ReplyText):
         try:
             return super().advance(outputs)
         except OutputRetracted:
-            self._sent, self._is_in_step = [self.emitted], True
+            self._sent = [self.emitted]
+            self._is_in_step = True
             return f"\n\n{self.emitted}"
 
     def _piece(self, value: str) -> str:

@@ -7,11 +7,12 @@ validate them against that package.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.drafts import Drafts
+from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends.runs import Message
 from worker_agent.tasks.gateway.threads import attachment_url
 
@@ -43,7 +44,7 @@ def last_message(body: RunAgentInput) -> Message | None:
         is_untyped = part.type != "document" and not part.source.value.startswith("data:")
         media_type = part.source.mime_type or (f"{part.type}/unknown" if is_untyped else "")
         filename = part.metadata.get("filename", "") if isinstance(part.metadata, dict) else ""
-        files.append((part.source.value, media_type, str(filename)))
+        files.append(FileSource(part.source.value, media_type, str(filename)))
     return Message(last.id, "\n".join(part.text for part in last.content if part.type == "text"), files)
 
 
@@ -72,8 +73,8 @@ class Renderer:
         self._reasoning_id = next((each.id for each in reversed(own) if each.role == "reasoning"), "")
         """The client's last reasoning message."""
         self._drafts = Drafts()
-        self._open: dict[str, bool] = {}
-        """Whether each unfinished message is reasoning, by its id."""
+        self._open: dict[str, Literal["text", "reasoning"]] = {}
+        """The kind of each unfinished message, by its id."""
 
     def start(self) -> Json:
         """Return the first event."""
@@ -94,7 +95,9 @@ class Renderer:
         known = {message_id for message_id, _ in self._copy}
         gap = next((index for index, each in enumerate(messages) if each["id"] not in known), len(messages))
         versions = [messages[:gap], messages] if any(each["id"] in known for each in messages[gap:]) else [messages]
-        self.is_stale, self._drafts, self._copy = False, Drafts(), []
+        self.is_stale = False
+        self._drafts = Drafts()
+        self._copy = []
         return self._close(*self._open) + [{"type": "MESSAGES_SNAPSHOT", "messages": each} for each in versions]
 
     def render(self, events: Iterable[ThreadEvent]) -> list[Json]:
@@ -137,25 +140,30 @@ class Renderer:
 
     def _add_reasoning(self, out: list[Json], message_id: str, delta: str) -> None:
         if message_id not in self._open:
-            self._open[message_id], self._reasoning_id = True, message_id
+            self._open[message_id] = "reasoning"
+            self._reasoning_id = message_id
             out.append({"type": "REASONING_START", "messageId": message_id})
             out.append({"type": "REASONING_MESSAGE_START", "messageId": message_id, "role": "reasoning"})
         out.append({"type": "REASONING_MESSAGE_CONTENT", "messageId": message_id, "delta": delta})
 
     def _add_text(self, out: list[Json], message_id: str, delta: str) -> None:
         if message_id not in self._open:
-            self._open[message_id] = False
+            self._open[message_id] = "text"
             out += self._close(_reasoning_id(message_id))
             out.append({"type": "TEXT_MESSAGE_START", "messageId": message_id, "role": "assistant"})
         out.append({"type": "TEXT_MESSAGE_CONTENT", "messageId": message_id, "delta": delta})
 
     def _close(self, *message_ids: str) -> list[Json]:
-        return [
-            {"type": kind, "messageId": each}
-            for each in message_ids
-            if each in self._open
-            for kind in (("REASONING_MESSAGE_END", "REASONING_END") if self._open.pop(each) else ("TEXT_MESSAGE_END",))
-        ]
+        """Return the events that end those of some messages that are unfinished."""
+        out = []
+        for message_id in message_ids:
+            kind = self._open.pop(message_id, None)
+            if kind == "reasoning":
+                out.append({"type": "REASONING_MESSAGE_END", "messageId": message_id})
+                out.append({"type": "REASONING_END", "messageId": message_id})
+            elif kind == "text":
+                out.append({"type": "TEXT_MESSAGE_END", "messageId": message_id})
+        return out
 
     def _messages(self, events: Iterable[ThreadEvent]) -> list[Json]:
         messages: list[Json] = []
@@ -193,7 +201,9 @@ def _content(thread: str, event: ThreadEvent) -> str | list[Json]:
         return event.text
     parts: list[Json] = [{"type": "text", "text": event.text}] if event.text else []
     for index, each in enumerate(event.attachments):
-        kind = kind if (kind := each.media_type.partition("/")[0]) in ("image", "audio", "video") else "document"
+        kind = each.media_type.partition("/")[0]
+        if kind not in ("image", "audio", "video"):
+            kind = "document"
         source = {"type": "url", "value": attachment_url(thread, event, index), "mimeType": each.media_type}
         parts.append(_present(type=kind, source=source, metadata=_present(filename=each.filename)))
     return parts

@@ -16,6 +16,7 @@ from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ToolCall
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.threads.drafts import Addition, Drafts
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
+from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends.runs import Message
 from worker_agent.tasks.gateway.threads import attachment_url
 
@@ -51,7 +52,9 @@ class UIMessage(BaseModel):
 
     def posted(self) -> Message:
         """Return what to post for a user's message."""
-        files = [(each.url, each.media_type, each.filename or "") for each in self.parts if each.type == "file"]
+        files = [
+            FileSource(each.url, each.media_type, each.filename or "") for each in self.parts if each.type == "file"
+        ]
         return Message(self.id, "\n".join(each.text for each in self.parts if each.type == "text"), files)
 
 
@@ -88,18 +91,23 @@ def ui_messages(thread: Thread, events: Sequence[ThreadEvent]) -> list[Json]:
     messages: list[Json] = []
     for turn, own in turns.items():
         messages += [_user_message(thread.id, each) for each in own if each.type == "user"]
-        if (reply := ReplyRenderer(turn)).render(own):
+        reply = ReplyRenderer(turn)
+        chunks = reply.render(own)
+        if chunks:
             messages.append(reply.message)
     return messages
 
 
 def _user_message(thread: str, event: ThreadEvent) -> Json:
-    parts = [
-        {"type": "file", "mediaType": each.media_type, "url": attachment_url(thread, event, index)}
-        | ({"filename": each.filename} if each.filename else {})
-        for index, each in enumerate(event.attachments)
-    ]
-    return {"id": event.id, "role": "user", "parts": parts + [{"type": "text", "text": event.text}] * bool(event.text)}
+    parts = []
+    for index, attachment in enumerate(event.attachments):
+        part = {"type": "file", "mediaType": attachment.media_type, "url": attachment_url(thread, event, index)}
+        if attachment.filename:
+            part["filename"] = attachment.filename
+        parts.append(part)
+    if event.text:
+        parts.append({"type": "text", "text": event.text})
+    return {"id": event.id, "role": "user", "parts": parts}
 
 
 class ReplyRenderer:
@@ -148,13 +156,16 @@ class ReplyRenderer:
         """Return the last chunks, given the turn's end unless it waits for an approval."""
         for message_id in list(self._open):
             self._close(message_id)
-        out = self._take() + [{"type": "finish-step"}] * (self._step is not None)
+        out = self._take()
+        if self._step is not None:
+            out.append({"type": "finish-step"})
         if end is None or end.state == "succeeded":
             return [*out, {"type": "finish", "finishReason": "stop" if end else "tool-calls"}]
         return [*out, {"type": "abort"} if end.state == "cancelled" else error_chunk(end.text)]
 
     def _take(self) -> list[Json]:
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         if out and not self._is_started:  # Not earlier, because another turn may take the message, and reply.
             self._is_started = True
             out.insert(0, {"type": "start", "messageId": self.turn})
@@ -168,7 +179,9 @@ class ReplyRenderer:
 
     def _enter(self, step: str) -> None:
         if step != self._step:
-            self._out += [{"type": "finish-step"}] * (self._step is not None) + [{"type": "start-step"}]
+            if self._step is not None:
+                self._out.append({"type": "finish-step"})
+            self._out.append({"type": "start-step"})
             self.message["parts"].append({"type": "step-start"})
             self._step = step
 
@@ -189,7 +202,8 @@ class ReplyRenderer:
                 self._out.append({"type": f"{kind}-delta", "id": message_id, "delta": delta})
 
     def _close(self, message_id: str) -> None:
-        if kind := self._open.pop(message_id, ""):
+        kind = self._open.pop(message_id, "")
+        if kind:
             self._out.append({"type": f"{kind}-end", "id": message_id})
 
     def _on_message(self, event: ThreadEvent) -> None:
@@ -204,14 +218,16 @@ class ReplyRenderer:
             self._add_call(event.id, call)
 
     def _add_call(self, step: str, call: ToolCall) -> None:
-        if shown := next((each for each in self._shown_calls if each.tool_call_id == call.id), None):
+        shown = next((each for each in self._shown_calls if each.tool_call_id == call.id), None)
+        if shown:  # The client has it already, so it gets no chunk.
             self._shown_calls.remove(shown)
             self._calls[call.id] = shown.model_dump(by_alias=True, exclude_none=True)
             return
         self._enter(step)
         # `providerExecuted` keeps the client from running the tool itself.
         fields = {"toolCallId": call.id, "input": _decode(call.arguments or "{}"), "providerExecuted": True}
-        self._calls[call.id] = part = {"type": f"tool-{call.name}", "state": "input-available", **fields}
+        part = {"type": f"tool-{call.name}", "state": "input-available", **fields}
+        self._calls[call.id] = part
         self.message["parts"].append(part)
         self._out.append({"type": "tool-input-available", "toolName": call.name, **fields})
 
@@ -221,9 +237,12 @@ class ReplyRenderer:
             self._out.append({"type": f"tool-{state}", "toolCallId": part["toolCallId"], **fields})
 
     def _on_result(self, call_id: str, text: str, is_error: bool) -> None:
-        if (part := self._calls.get(call_id)) and is_error:
+        part = self._calls.get(call_id)
+        if part is None:
+            return
+        if is_error:
             self._settle(part, "output-error", errorText=text)
-        elif part:
+        else:
             self._settle(part, "output-available", output=_decode(text) if text.startswith(("{", "[")) else text)
 
     def _on_approval(self, event: ThreadEvent) -> None:
@@ -237,34 +256,47 @@ class ReplyRenderer:
             call = ToolCall(id=event.id, name=QUESTION_TOOL, arguments=question)
         if call.id not in self._calls:
             self._add_call("", call)  # The client sends its answers once the last step has no unfinished call.
-        if (part := self._calls[call.id]).get("approval", {}).get("id") != event.id:
+        part = self._calls[call.id]
+        if _approval_id(part) != event.id:
             part.update(state="approval-requested", approval={"id": event.id})
             self._out.append({"type": "tool-approval-request", "approvalId": event.id, "toolCallId": call.id})
 
     def _on_answer(self, event: ThreadEvent) -> None:
         self._unanswered.discard(event.approval_id)
         for part in self._calls.values():
-            if part.get("approval", {}).get("id") == event.approval_id:
-                value, is_question = _decode(event.value or "false"), part["toolCallId"] == event.approval_id
-                self._respond(part, value is True if event.approval_id in self._about_calls else value is not False)
-                if is_question:
-                    self._settle(part, "output-available", output=value)
+            if _approval_id(part) != event.approval_id:
+                continue
+            value = _decode(event.value or "false")
+            if event.approval_id in self._about_calls:
+                self._respond(part, is_approved=value is True)
+            else:
+                self._respond(part, is_approved=value is not False)
+            is_question = part["toolCallId"] == event.approval_id
+            if is_question:  # The answer is the result of QUESTION_TOOL.
+                self._settle(part, "output-available", output=value)
 
     def _respond(self, part: Json, is_approved: bool) -> None:
-        if (approval := part["approval"]).get("approved") is not is_approved:
-            part["state"], approval["approved"] = "approval-responded", is_approved
+        approval = part["approval"]
+        if approval.get("approved") is not is_approved:
+            part["state"] = "approval-responded"
+            approval["approved"] = is_approved
             self._out.append({"type": "tool-approval-response", "approvalId": approval["id"], "approved": is_approved})
         if not is_approved:
             self._settle(part, "output-denied")
 
     def _on_end(self, event: ThreadEvent) -> None:
         for part in self._calls.values():  # The client would send the answer of an unfinished call for ever.
-            if part.get("approval", {}).get("id") in self._unanswered:
-                self._respond(part, False)
+            if _approval_id(part) in self._unanswered:
+                self._respond(part, is_approved=False)
             self._settle(part, "output-error", errorText=OUTCOME_UNKNOWN)
         if event.state != "succeeded":
             self.message["metadata"] = {"state": event.state, "errorCode": event.error_code, "errorText": event.text}
             self._out.append({"type": "message-metadata", "messageMetadata": self.message["metadata"]})
+
+
+def _approval_id(part: Json) -> str | None:
+    approval: dict[str, str] = part.get("approval", {})
+    return approval.get("id")
 
 
 def _step_texts(parts: Sequence[_Part]) -> list[Json]:

@@ -48,33 +48,45 @@ class FrontEndRoutes:
         # The import takes 0.2 s, which neither a worker's start nor the loop that serves shards should pay.
         self._ag_ui_types = self._ag_ui_types or await asyncio.to_thread(importlib.import_module, "ag_ui.core")
         body = await read_json(request, self._ag_ui_types.RunAgentInput)
-        run, renderer = FrontEndRun(calls, body.thread_id), ag_ui.Renderer(body)
-        message, answers = ag_ui.last_message(body), ag_ui.answers(body)
+        renderer = ag_ui.Renderer(body)
+        message = ag_ui.last_message(body)
+        answers = ag_ui.answers(body)
+        run = FrontEndRun(calls, body.thread_id)
         await run.load(RECENT_EVENTS)
-        stored, position = message and run.find(message), run.page.thread.length
+        stored = run.find(message) if message else None
+        position = run.page.thread.length
+
+        # The run consists of the turns that it answers, and of its message's turn. Without a new message, it also
+        # joins every unfinished turn.
         run.turns = {each.turn for each in (*run.events, *run.page.approvals) if each.id in answers}
         await run.answer(answers)
-        is_new = message and not stored
-        if message and is_new:
+        brings_news = bool(answers)
+        if message and not stored:
             stored = await _post(request, token, run, message)
             position = max(position, stored.position)
+            brings_news = True
         else:
-            run.turns |= {each.id for each in run.page.thread.turns}
-        run.turns |= {stored.turn} if stored else set()
-        renderer.is_stale = not (is_new or answers) or not renderer.has(run.history(position))
+            run.turns.update(turn.id for turn in run.page.thread.turns)
+        if stored:
+            run.turns.add(stored.turn)
+        # A client that only reconnects, or that has missed something, first gets a snapshot.
+        renderer.is_stale = not brings_news or not renderer.has(run.history(position))
         return await self._stream(request, _ag_ui_events(run, renderer, position), ag_ui.error_event)
 
     async def _send(self, request: web.Request) -> web.StreamResponse:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
         body = await read_json(request, ai_sdk.ChatBody)
-        run, subject, is_repeated = FrontEndRun(calls, body.id), body.subject(), body.trigger == "regenerate-message"
+        subject = body.subject()
+        is_repeated = body.trigger == "regenerate-message"
+        run = FrontEndRun(calls, body.id)
         await run.load(HISTORY_EVENTS if body.message_id or is_repeated else RECENT_EVENTS)
         if subject.role != "user":
             if is_repeated or not any(each.approval for each in subject.parts):
                 raise InvalidRequest("send a user's message or answer an approval; tools cannot run in the client")
             await run.answer(body.answers())
             return await self._reply(request, run, ai_sdk.ReplyRenderer(subject.id, subject.parts))
-        stored = run.find(message := subject.posted())
+        message = subject.posted()
+        stored = run.find(message)
         # Front ends also regenerate after a lost request or connection, which is harmless.
         if stored and is_repeated and all(each.id != stored.turn for each in run.page.thread.turns):
             raise Refused(RefusalReason.PRECONDITION, "a reply cannot be regenerated; send a new message")
@@ -84,7 +96,8 @@ class FrontEndRoutes:
 
     async def _resume(self, request: web.Request) -> web.StreamResponse:
         run = await self._load(request, 1)
-        if not (turns := [each for each in run.page.thread.turns if not each.taker]):
+        turns = [each for each in run.page.thread.turns if not each.taker]
+        if not turns:
             return web.Response(status=204)
         turn = next((each for each in turns if not each.needs_answer), turns[-1])
         return await self._reply(request, run, ai_sdk.ReplyRenderer(turn.id))
@@ -95,18 +108,22 @@ class FrontEndRoutes:
 
     async def _load(self, request: web.Request, limit: int) -> FrontEndRun:
         calls, _, _ = await self._threads.authorize(request, "ReadThread", schema.UserQuery)
-        await (run := FrontEndRun(calls, request.match_info["id"])).load(limit)
+        run = FrontEndRun(calls, request.match_info["id"])
+        await run.load(limit)
         return run
 
     async def _reply(self, request: web.Request, run: FrontEndRun, reply: ai_sdk.ReplyRenderer) -> web.StreamResponse:
         chunks = _ai_sdk_chunks(run, reply, await run.start_of(reply.turn))
-        return await self._stream(request, chunks, ai_sdk.error_chunk, ai_sdk.HEADERS, b"data: [DONE]\n\n")
+        return await self._stream(
+            request, chunks, ai_sdk.error_chunk, headers=ai_sdk.HEADERS, ending=b"data: [DONE]\n\n"
+        )
 
     async def _stream(
         self,
         request: web.Request,
         batches: Batches,
         error_event: Callable[[str, str], Json],
+        *,
         headers: dict[str, str] | None = None,
         ending: bytes = b"",
     ) -> web.StreamResponse:
@@ -122,7 +139,8 @@ class FrontEndRoutes:
 
         def encode_error(error: Exception) -> bytes:
             nonlocal has_ended
-            has_ended, described = True, describe_error(error)[1]
+            has_ended = True
+            _, described = describe_error(error)
             return _encode([error_event(described.message, described.code)]) + ending
 
         response = await self._tasks.stream(request, "ReadThread", chunks(), encode_error, headers)
@@ -134,7 +152,8 @@ class FrontEndRoutes:
 
 async def _post(request: web.Request, token: Token, run: FrontEndRun, message: Message) -> ThreadEvent:
     """Post a message, and return its turn and position."""
-    task, options = request.match_info["task"], TaskSubmission(trace_context=trace_context(request))
+    task = request.match_info["task"]
+    options = TaskSubmission(trace_context=trace_context(request))
     files = [await parse_file(*each) for each in message.files]
     with submitting(request, token, run.calls.user, task):
         outcome = await run.calls.post(task, run.thread, message.text, files, message_id=message.id, options=options)
@@ -146,7 +165,7 @@ async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: in
     yield [renderer.start()]
     if renderer.is_stale:
         await run.load(HISTORY_EVENTS)
-    while True:
+    while True:  # Each change that needs a snapshot starts the stream again from the end of that snapshot.
         if renderer.is_stale:
             yield renderer.snapshot(run.history(position))
         async with aclosing(run.follow(position)) as updates:
@@ -167,9 +186,12 @@ async def _ai_sdk_chunks(run: FrontEndRun, reply: ai_sdk.ReplyRenderer, position
         async with aclosing(run.follow(position)) as updates:
             async for events in updates:
                 yield reply.render(events)
-        if (replier := run.replier(reply.turn)) == reply.turn:
+        replier = run.replier(reply.turn)
+        if replier == reply.turn:
             break
-        reply, position = ai_sdk.ReplyRenderer(replier), await run.start_of(replier)
+        # Another turn has taken the message, so its reply is the one to stream.
+        reply = ai_sdk.ReplyRenderer(replier)
+        position = await run.start_of(replier)
     yield reply.finish(None if run.approvals() else run.end())
 
 

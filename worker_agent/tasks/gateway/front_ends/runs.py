@@ -10,6 +10,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import PAGE_EVENTS_MAX
+from worker_agent.tasks.gateway.bodies import FileSource
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20
@@ -24,15 +25,15 @@ class Message(NamedTuple):
 
     id: str
     text: str
-    files: list[tuple[str, str, str]]
-    """The arguments of `parse_file`."""
+    files: list[FileSource]
 
 
 class FrontEndRun:
     """One run. It is over once each of its turns has ended or waits for the user. A missing thread counts as empty."""
 
     def __init__(self, calls: ThreadCalls, thread: str) -> None:
-        self.calls, self.thread = calls, thread
+        self.calls = calls
+        self.thread = thread
         self.turns: set[str] = set()
         self.page = ThreadPage()
         """The thread as last read."""
@@ -48,10 +49,12 @@ class FrontEndRun:
         except Refused as error:
             if error.reason is not RefusalReason.NOT_FOUND:
                 raise
-        events, size_bytes = list(self.page.events), self.page.ByteSize()
+        events = list(self.page.events)
+        size_bytes = self.page.ByteSize()
         while events and events[0].position > 1 and len(events) < limit and size_bytes < HISTORY_BYTES:
             earlier = await self.calls.read(self.thread, before=events[0].position, limit=limit - len(events))
-            events[:0], size_bytes = earlier.events, size_bytes + earlier.ByteSize()
+            events = [*earlier.events, *events]
+            size_bytes += earlier.ByteSize()
         self._ends |= {each.turn: each for each in events if each.type == "end"}
         self.events = events
 
@@ -71,13 +74,18 @@ class FrontEndRun:
 
     async def start_of(self, turn: str) -> int:
         """Return the position of a turn's message. Raises Refused unless it is unfinished or in the history."""
-        for is_loaded in False, True:
-            positions = {each.turn: each.position for each in self.events if each.type == "user"}
-            if position := (positions | {each.id: each.position for each in self.page.thread.turns}).get(turn):
-                return position
-            if not is_loaded:
-                await self.load(HISTORY_EVENTS)
-        raise Refused(RefusalReason.NOT_FOUND, f"reply {turn[:100]!r} is not a recent one; load the messages again")
+        position = self._loaded_start_of(turn)
+        if not position:
+            await self.load(HISTORY_EVENTS)
+            position = self._loaded_start_of(turn)
+        if not position:
+            raise Refused(RefusalReason.NOT_FOUND, f"reply {turn[:100]!r} is not a recent one; load the messages again")
+        return position
+
+    def _loaded_start_of(self, turn: str) -> int:
+        positions = {each.turn: each.position for each in self.events if each.type == "user"}
+        positions |= {each.id: each.position for each in self.page.thread.turns}
+        return positions.get(turn, 0)
 
     async def answer(self, answers: Mapping[str, object]) -> None:
         """Answer approvals by their ids. Clients repeat their answers, so those that are not open are ignored."""
@@ -96,19 +104,24 @@ class FrontEndRun:
         async with aclosing(self.calls.follow(self.thread, position)) as updates:
             async for update in updates:
                 yield update.events
-                if not (stored := [each for each in update.events if each.position]):
+                stored = [each for each in update.events if each.position]  # A draft has no position.
+                if not stored:
                     continue
                 position = stored[-1].position
                 self._ends |= {each.turn: each for each in stored if each.type == "end"}
-                if position > self.page.thread.length and {"approval", "answer", "end"} & {e.type for e in stored}:
+                changes_turns = any(each.type in ("approval", "answer", "end") for each in stored)
+                if changes_turns and position > self.page.thread.length:
                     self.page = await self.calls.read(self.thread, limit=1)  # No event says who has taken a message.
                 if self._is_over(position):
                     return
 
     def replier(self, turn: str) -> str:
         """Return the turn that holds a turn's reply: itself, or the one that has taken its message."""
-        takers = [each.taker for each in self.page.thread.turns if each.id == turn]
-        return (takers[0] if takers else self._ends.get(turn, ThreadEvent()).taker) or turn
+        for unfinished in self.page.thread.turns:
+            if unfinished.id == turn:
+                return unfinished.taker or turn
+        end = self._ends.get(turn)
+        return end.taker if end and end.taker else turn
 
     def approvals(self) -> list[ThreadEvent]:
         """Return the open approvals that the run's turns wait for."""
@@ -136,15 +149,28 @@ def choose_answers(approvals: Sequence[ThreadEvent], answers: Mapping[str, objec
     Clients answer all approvals, but the signals of one `ctx.select` are alternatives, and a second one would answer
     the next wait. So of those with the same prompt, only one is answered, and by preference not with a refusal.
     """
-    chosen: dict[tuple[str, str], tuple[str, object]] = {}
+    chosen: dict[tuple[str, str], _Choice] = {}
     for approval in approvals:
         if approval.id not in answers:
             continue
-        value = answers[approval.id]
-        if isinstance(value, dict) and value.keys() <= {"approved", "reason"} and "approved" in value:
-            reason = value.get("reason") if approval.tool_calls else None
-            value = value["approved"] is True or (reason if reason and isinstance(reason, str) else False)
-        wait = approval.turn, approval.id if approval.tool_calls else approval.text
-        if wait not in chosen or chosen[wait][1] is False:
-            chosen[wait] = approval.id, value
-    return dict(chosen.values())
+        wait = (approval.turn, approval.id if approval.tool_calls else approval.text)
+        earlier = chosen.get(wait)
+        if earlier is None or earlier.value is False:
+            chosen[wait] = _Choice(approval.id, _signal_value(approval, answers[approval.id]))
+    return {choice.approval_id: choice.value for choice in chosen.values()}
+
+
+class _Choice(NamedTuple):
+    approval_id: str
+    value: object
+
+
+def _signal_value(approval: ThreadEvent, answer: object) -> object:
+    if not isinstance(answer, dict) or "approved" not in answer or not answer.keys() <= {"approved", "reason"}:
+        return answer
+    if answer["approved"] is True:
+        return True
+    reason = answer.get("reason")
+    if approval.tool_calls and reason and isinstance(reason, str):
+        return reason
+    return False

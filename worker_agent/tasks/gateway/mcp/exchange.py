@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import json
 import secrets
 from collections.abc import AsyncGenerator, Mapping
@@ -71,7 +72,12 @@ class Exchange:
         self._id: str | int | None = None
         self._session = request.headers.get("Mcp-Session-Id", "")
         self._may_ask = self._session.endswith(_FORMS)
-        self._is_modern = self._has_tasks = self._is_answered = False
+        """Whether the client can ask its user."""
+        self._is_modern = False
+        """Whether it speaks a revision without a handshake, and so states its capabilities in each request."""
+        self._has_tasks = False
+        """Whether it has the tasks extension."""
+        self._is_answered = False
 
     async def respond(self) -> web.StreamResponse:
         """Return the response. An error is a JSON-RPC error, except for a refusal of the token."""
@@ -79,7 +85,8 @@ class Exchange:
         try:
             if self._request.method == "GET":
                 return await self._resume(self._request.headers.get("Last-Event-ID", ""))
-            match message := _parse(await read_limited(self._request, MESSAGE_BYTES_MAX)):
+            message = _parse(await read_limited(self._request, MESSAGE_BYTES_MAX))
+            match message:
                 case types.JSONRPCRequest():
                     self._id = message.id
                     response = await self._dispatch(message)
@@ -101,8 +108,10 @@ class Exchange:
 
     async def _dispatch(self, message: types.JSONRPCRequest) -> Json | web.StreamResponse:
         params = message.params or {}
-        if (capabilities := messages.read_envelope(message, self._request.headers)) is not None:
-            self._is_modern, self._may_ask = True, messages.has_forms(capabilities)
+        capabilities = messages.read_envelope(message, self._request.headers)
+        if capabilities is not None:
+            self._is_modern = True
+            self._may_ask = messages.has_forms(capabilities)
             self._has_tasks = TASKS in (capabilities.extensions or {})
         match message.method:
             case "server/discover" if self._is_modern:
@@ -113,7 +122,8 @@ class Exchange:
             case "ping" if not self._is_modern:
                 return {}
             case "tools/list":
-                tasks = sorted((await self._router.catalog.get()).tasks.items())
+                catalog = await self._router.catalog.get()
+                tasks = sorted(catalog.tasks.items())
                 tools = [messages.tool(each) for name, each in tasks if each.mcp and self._token.scope.lists(name)]
                 return dump(types.ListToolsResult(tools=tools))
             case "tools/call":
@@ -125,10 +135,13 @@ class Exchange:
         raise RpcError(types.METHOD_NOT_FOUND, problem, status=404 if self._is_modern else 200)
 
     def _initialize(self, params: types.InitializeRequestParams) -> web.Response:
-        versions, offered = messages.HANDSHAKE_VERSIONS, types.ServerCapabilities(tools=types.ToolsCapability())
+        versions = messages.HANDSHAKE_VERSIONS
+        offered = types.ServerCapabilities(tools=types.ToolsCapability())
         version = params.protocol_version if params.protocol_version in versions else versions[-1]
         result = types.InitializeResult(protocol_version=version, capabilities=offered, server_info=SERVER)
-        session = secrets.token_hex(16) + _FORMS * messages.has_forms(params.capabilities)
+        session = secrets.token_hex(16)
+        if messages.has_forms(params.capabilities):
+            session += _FORMS
         return web.json_response(self._result(dump(result)), headers={"Mcp-Session-Id": session})
 
     def _require_tasks(self) -> None:
@@ -140,13 +153,16 @@ class Exchange:
         task = await self._router.get(types.GetTaskRequestParams.model_validate(params).task_id)
         if method == "tasks/get":
             status = messages.task_status(task, self._may_ask)
-            return status | ({"result": await self._outcome(task)} if status["status"] == "completed" else {})
+            if status["status"] == "completed":
+                status["result"] = await self._outcome(task)
+            return status
         if method == "tasks/cancel":
             await self._router.cancel(task.id)
-        elif isinstance(answers := params.get("inputResponses"), dict):
-            await self._answer(task, answers)
-        else:
+            return {}
+        answers = params.get("inputResponses")
+        if not isinstance(answers, dict):
             raise InvalidRequest("inputResponses is missing; send an object with the keys of inputRequests")
+        await self._answer(task, answers)
         return {}
 
     async def _call(self, params: types.CallToolRequestParams) -> Json | web.StreamResponse:
@@ -156,8 +172,10 @@ class Exchange:
             raise InvalidRequest(f"unknown tool {params.name[:100]!r}; see tools/list")
         if definition.mcp == "task":
             self._require_tasks()
-        if task_id := params.request_state:
-            if (task := await self._router.get(task_id)).name != params.name:
+        if params.request_state:  # The client repeats a call, with the answers that it was asked for.
+            task_id = params.request_state
+            task = await self._router.get(task_id)
+            if task.name != params.name:
                 raise InvalidRequest("requestState belongs to another tool; send the one that this call has returned")
             await self._answer(task, params.input_responses or {})
         else:
@@ -177,7 +195,8 @@ class Exchange:
             name=params.name, user=self._user, trace_context=trace_context(self._request)
         )
         arguments = json.dumps(params.arguments or {}, ensure_ascii=False)
-        if key := self._request.headers.get("Idempotency-Key"):  # A proxy adds one, so that it may repeat the request.
+        key = self._request.headers.get("Idempotency-Key")
+        if key:  # A proxy adds one, so that it may repeat the request.
             submission.idempotency_key = f"mcp/{_digest(key, self._session, self._id, arguments)}"
         if self._session:
             submission.trace_context[_CALL] = _digest(self._session, self._id)
@@ -198,9 +217,12 @@ class Exchange:
     async def _cancel_call(self, call_id: object) -> None:
         states = [task_pb2.TASK_STATE_WAITING, task_pb2.TASK_STATE_RUNNING]
         page = await self._router.list_tasks(task_pb2.ListTasksRequest(user=self._user, states=states))
-        for task_id in [each.id for each in page.tasks if not each.parent_id]:
-            if (await self._router.get(task_id)).trace_context.get(_CALL) == _digest(self._session, call_id):
-                await self._router.cancel(task_id)
+        for listed in page.tasks:
+            if listed.parent_id:
+                continue
+            task = await self._router.get(listed.id)  # A list has no trace contexts.
+            if task.trace_context.get(_CALL) == _digest(self._session, call_id):
+                await self._router.cancel(listed.id)
                 return
 
     async def _resume(self, event_id: str) -> web.StreamResponse:
@@ -221,7 +243,8 @@ class Exchange:
             )
         finally:
             # In revision 2026-07-28, a client cancels a call by closing its connection.
-            is_closed = not (transport := self._request.transport) or transport.is_closing()
+            transport = self._request.transport
+            is_closed = transport is None or transport.is_closing()
             if self._is_modern and is_closed and not self._is_answered:
                 with suppress(CoordinatorError):
                     await asyncio.shield(self._router.cancel(task_id))
@@ -230,35 +253,53 @@ class Exchange:
         # Clients before 2025-11-25 fail on an event without data.
         if self._request.headers.get("Mcp-Protocol-Version") == messages.HANDSHAKE_VERSIONS[-1]:
             yield encode_event("message", "", f"{task_id} {json.dumps(self._id)}")
-        count, asked = 0, set[str]()
+        progress_numbers = itertools.count(1)
+        asked: set[str] = set()
         async with aclosing(self._router.stream(task_id)) as updates:
             async for update in updates:
-                questions = {each.id: each for each in update.questions if each.id not in asked}
-                asked.update(questions)
-                notes = [_text(each.value) for each in update.output if each.value] + [update.waiting_reason]
-                notes += [describe_question(task_id, each) for each in questions.values() if not self._may_ask]
-                for note in filter(None, notes if progress_token is not None else ()):
-                    progress = {"progressToken": progress_token, "progress": (count := count + 1), "message": note}
-                    yield _event({"jsonrpc": "2.0", "method": "notifications/progress", "params": progress})
-                requests = {key: messages.elicitation(each) for key, each in questions.items() if self._may_ask}
-                if requests and self._is_modern:
+                questions = [each for each in update.questions if each.id not in asked]
+                asked.update(each.id for each in questions)
+                if progress_token is not None:
+                    for note in self._notes(task_id, update, questions):
+                        progress = {
+                            "progressToken": progress_token,
+                            "progress": next(progress_numbers),
+                            "message": note,
+                        }
+                        yield _event({"jsonrpc": "2.0", "method": "notifications/progress", "params": progress})
+                if not questions or not self._may_ask:
+                    continue
+                requests = {each.id: messages.elicitation(each) for each in questions}
+                if self._is_modern:  # The call ends here, and the client repeats it with the answers.
                     result = {"resultType": "input_required", "inputRequests": requests, "requestState": task_id}
                     break
-                for key, each in requests.items():
-                    yield _event({"jsonrpc": "2.0", "id": f"{task_id} {key}", **each})
+                for question_id, request in requests.items():
+                    yield _event({"jsonrpc": "2.0", "id": f"{task_id} {question_id}", **request})
             else:
                 result = await self._outcome(update.task)
         self._is_answered = True
         yield _event(self._result(result))
 
+    def _notes(self, task_id: str, update: task_pb2.TaskUpdate, questions: list[task_pb2.TaskQuestion]) -> list[str]:
+        """Return the progress messages for an update. A client that cannot ask its user is told how to answer."""
+        notes = [_text(each.value) for each in update.output if each.value]
+        notes.append(update.waiting_reason)
+        if not self._may_ask:
+            notes += [describe_question(task_id, each) for each in questions]
+        return [note for note in notes if note]
+
     async def _outcome(self, task: task_pb2.TaskInfo) -> Json:
         """Return the tool's result for a task that has ended. A model reads it, so it never has an exception's text."""
         if task.state != task_pb2.TASK_STATE_SUCCEEDED:
-            return messages.tool_error("{}: {}".format(*user_error(task)))
-        if (large := parse_reference(task.result)) and large.size_bytes > MESSAGE_BYTES_MAX:
+            code, message = user_error(task)
+            return messages.tool_error(f"{code}: {message}")
+        large = parse_reference(task.result)
+        if large and large.size_bytes > MESSAGE_BYTES_MAX:
             return messages.tool_error(f"the result exceeds {MESSAGE_BYTES_MAX} bytes; get it from /v1/tasks/{task.id}")
-        definition = (await self._router.catalog.get()).tasks.get(task.name) or TaskDefinition()
-        return messages.tool_result(definition, await load_value(self._router.blobs(task.user), task.result or "null"))
+        catalog = await self._router.catalog.get()
+        definition = catalog.tasks.get(task.name) or TaskDefinition()
+        result = await load_value(self._router.blobs(task.user), task.result or "null")
+        return messages.tool_result(definition, result)
 
     def _result(self, result: Json) -> Json:
         if self._is_modern:

@@ -72,7 +72,8 @@ def read_envelope(request: types.JSONRPCRequest, headers: Mapping[str, str]) -> 
 
 def has_forms(capabilities: types.ClientCapabilities) -> bool:
     """Return whether a client can ask its user. Without a mode, the capability stands for forms."""
-    return (modes := capabilities.elicitation) is not None and (modes.form is not None or modes.url is None)
+    modes = capabilities.elicitation
+    return modes is not None and (modes.form is not None or modes.url is None)
 
 
 def tool(definition: TaskDefinition) -> types.Tool:
@@ -114,7 +115,8 @@ def task_status(task: task_pb2.TaskInfo, may_ask: bool) -> Json:
     if task.questions and may_ask:
         status = {"status": "input_required", "inputRequests": {each.id: elicitation(each) for each in task.questions}}
     elif task.state not in FINAL_STATES:
-        status, message = {"status": "working"}, "\n".join(describe_question(task.id, each) for each in task.questions)
+        status = {"status": "working"}
+        message = "\n".join(describe_question(task.id, each) for each in task.questions)
     elif task.state == task_pb2.TASK_STATE_CANCELLED:
         status = {"status": "cancelled"}
     elif code in ("internal_error", "expired"):
@@ -145,8 +147,18 @@ def elicitation(question: task_pb2.TaskQuestion) -> Json:
 def answer(question: task_pb2.TaskQuestion, result: types.ElicitResult) -> task_pb2.TaskSignal:
     """Return the signal for the user's answer. Only a form that is accepted as it is gives True."""
     fields = {name: value for name, value in (result.content or {}).items() if value not in ("", None)}
-    name = fields.pop("signal", question.signals[0] if result.action != "accept" or not question.signals[1:] else "")
+    is_accepted = result.action == "accept"
+    must_choose = is_accepted and len(question.signals) > 1
+    name = fields.pop("signal", "" if must_choose else question.signals[0])
     if not isinstance(name, str) or name not in question.signals:
         raise RpcError(types.INVALID_PARAMS, f"invalid signal {name!r:.100}; choose one that the form lists")
-    value = fields["answer"] if fields.keys() == {"answer"} else fields or True
-    return new_signal(name, value if result.action == "accept" else False, question.id)
+    value: object
+    if not is_accepted:
+        value = False
+    elif not fields:
+        value = True
+    elif fields.keys() == {"answer"}:
+        value = fields["answer"]
+    else:
+        value = fields
+    return new_signal(name, value, question.id)

@@ -174,7 +174,7 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: 
     router.forward()
     for task_id in "aaab":
         router.add(task_id, "line", task_id)
-    routes, after, pages = TaskRoutes(router, AsyncMock(), AsyncMock()), "0.0", []
+    routes, after, pages = TaskRoutes(router, AsyncMock()), "0.0", []
     for _ in range(4):
         response = await routes._logs(make_mocked_request("GET", f"/?after={after}", match_info={"id": "a"}))
         page = json.loads(response.text or "")

@@ -1,0 +1,106 @@
+"""Serve one Attach stream, which carries everything between an instance and this worker's dispatcher and owners."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+
+from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame, InstanceHello
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown
+from coordinator.features.tasks.catalog_cache import CatalogCache
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.jobs import connect
+from worker_agent.tasks.rpc.constraints import confine_frame
+
+UNSENT_BYTES_MAX = 32 << 20
+"""The worker stops reading an instance's frames while this many bytes wait to be sent to it."""
+
+
+class InstanceStream:
+    """The shard worker's end of a stream. `instance_weight` returns the weight that the masters have for an instance.
+
+    When the instance attaches again, the new stream replaces its `wake`. That is how this one learns that it is over.
+    """
+
+    def __init__(
+        self,
+        owners: Owners,
+        catalog: CatalogCache,
+        constraints: WorkerConstraints | None,
+        instance_weight: Callable[[str], float],
+    ) -> None:
+        self._owners = owners
+        self._catalog = catalog
+        self._constraints = constraints
+        self._instance_weight = instance_weight
+        self._has_frame = asyncio.Event()
+        self._is_drained = asyncio.Event()
+        self._wake = self._has_frame.set
+
+    async def serve(
+        self,
+        first: InstanceFrame,
+        frames: AsyncIterator[InstanceFrame],
+        write: Callable[[DispatcherFrame], Awaitable[None]],
+    ) -> None:
+        """Run until the instance ends or replaces the stream, or the worker stops. `first` has the hello."""
+        driver = self._owners.driver
+        node = self._owners.node
+        is_stateless = self._constraints is not None and not self._constraints.holds_shards
+        instance = driver.apply(node.connect, first.hello, is_stateless, self._wake)
+        reading = asyncio.create_task(self._read(instance, first, frames))
+        stopping = asyncio.create_task(self._owners.closed.wait())
+        verifying = asyncio.create_task(_verify_address(instance, first.hello))
+        reading.add_done_callback(lambda _: self._has_frame.set())
+        stopping.add_done_callback(lambda _: self._has_frame.set())
+        try:
+            while instance.wake is self._wake and not reading.done() and not stopping.done():
+                self._has_frame.clear()
+                frame = instance.take_frame()
+                if frame is None:
+                    self._is_drained.set()
+                    await self._has_frame.wait()
+                else:
+                    await write(frame)
+            if reading.done():
+                reading.result()  # Raise its error, if any.
+            raise OutcomeUnknown(f"worker {self._owners.worker_id} has ended the stream")
+        finally:
+            for task in (reading, stopping, verifying):
+                task.cancel()
+            if instance.wake is self._wake:
+                driver.apply(node.disconnect, instance)
+
+    async def _read(self, instance: AttachedInstance, first: InstanceFrame, rest: AsyncIterator[InstanceFrame]) -> None:
+        driver = self._owners.driver
+        node = self._owners.node
+        frame: InstanceFrame | None = first
+        while frame is not None and instance.wake is self._wake:
+            if instance.is_stateless:
+                await self._confine(instance, frame)
+            if instance.wake is self._wake:  # Confining may have waited for the catalog.
+                driver.apply(node.on_frame, instance, frame)
+            while instance.unsent_bytes > UNSENT_BYTES_MAX:
+                self._is_drained.clear()
+                await self._is_drained.wait()
+            frame = await anext(rest, None)
+
+    async def _confine(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
+        offered_pools = {offer.pool for offer in frame.offers}
+        if offered_pools:  # The instance may have registered them just now.
+            await self._catalog.get(lambda catalog: offered_pools <= set(catalog.pools))
+        weight = self._instance_weight(instance.id)
+        confine_frame(frame, instance.id, self._constraints, weight, self._owners.node.context.catalog)
+
+
+async def _verify_address(instance: AttachedInstance, hello: InstanceHello) -> None:
+    """Store an instance's address if it accepts a connection. Only then does a later refusal show that it is dead."""
+    if not hello.address:
+        return
+    with suppress(OSError, ValueError, InvalidRequest):
+        address = await connect(hello.address)
+        if address and instance.incarnation == hello.incarnation:
+            instance.address = address

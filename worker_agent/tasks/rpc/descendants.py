@@ -1,0 +1,63 @@
+"""Add up what a task and its descendants have used."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import NamedTuple
+
+from coordinator.common.model.errors import TaskNotFound
+from coordinator.features.tasks import model
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.tasks.owner import queries
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.rows import PAGE_ROWS
+
+CONCURRENT_VISITS = 50
+
+
+class Tokens(NamedTuple):
+    """Model tokens."""
+
+    total: float = 0
+    output: float = 0
+
+
+class _Visit(NamedTuple):
+    task_id: str
+    after_child: str = ""
+    """Set for each further page of a task's children."""
+
+
+async def total_tokens(owners: Owners, router: TaskRouter, task_id: str) -> Tokens:
+    """Add up the tokens of all stages of a task and of their descendants, except for detached ones."""
+    place = model.task_hash(task_id)
+    owner = await owners.at(place)
+    pending = [_Visit(task_id)]
+
+    async def count(visit: _Visit) -> Tokens:
+        """Return a task's own tokens, and add its children and its next stage to `pending`."""
+        with suppress(TaskNotFound):  # It was refused, or has been deleted.
+            if model.task_hash(visit.task_id) != place:  # It is another user's, whose owner adds up the rest.
+                return Tokens(*await router.total_tokens(visit.task_id))
+            home, row = owners.driver.apply(owner.find, visit.task_id)
+            page = owners.driver.apply(queries.children_of, home, row, visit.after_child)
+            pending.extend(_Visit(child_id) for child_id, is_counted in page if is_counted)
+            if len(page) == PAGE_ROWS:
+                last_child, _ = page[-1]
+                pending.append(_Visit(visit.task_id, after_child=last_child))
+            if not visit.after_child:  # The task itself counts with its first page.
+                if row.task.next_task_id:
+                    pending.append(_Visit(row.task.next_task_id))
+                return Tokens(row.task.tokens, row.task.output_tokens)
+        return Tokens()
+
+    total = 0.0
+    output = 0.0
+    while pending:
+        batch = pending[-CONCURRENT_VISITS:]
+        del pending[-CONCURRENT_VISITS:]
+        for tokens in await asyncio.gather(*map(count, batch)):
+            total += tokens.total
+            output += tokens.output
+    return Tokens(total, output)
