@@ -79,7 +79,18 @@ from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
 from worker_agent.runtime.outages import classify
 from worker_agent.runtime.replay.failures import is_replayed
-from worker_agent.runtime.requests import Append, Changes, Invocation, Linger, R, Request, Response, Result, Wait
+from worker_agent.runtime.requests import (
+    Append,
+    AwaitProvider,
+    Changes,
+    Invocation,
+    Linger,
+    R,
+    Request,
+    Response,
+    Result,
+    Wait,
+)
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
@@ -90,7 +101,7 @@ SHOWN_ARGUMENTS_CHARS_MAX = 500
 THREADS_MAX = 1_024
 """The threads for `asyncio.to_thread`, shared by all slots and started on demand. asyncio's default is CPUs + 4."""
 
-_WAITS = (Result, Wait, Linger)
+_WAITS = (Result, Wait, Linger, AwaitProvider)
 _invocation: ContextVar[Invocation | None] = ContextVar("invocation", default=None)
 
 

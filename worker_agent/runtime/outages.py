@@ -9,75 +9,119 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeAlias
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled
 from worker_agent.runtime.llm import requests_adapter
-from worker_agent.runtime.llm.errors import ModelError, ModelRefusal, event_error, status_error, transport_error
+from worker_agent.runtime.llm.errors import (
+    ModelError,
+    ModelOutage,
+    ModelRefusal,
+    StepOutage,
+    event_error,
+    status_error,
+    transport_error,
+)
 from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
-from worker_agent.runtime.replay.failures import is_replayed
+from worker_agent.runtime.replay.failures import is_replayed, restarts_step
 
 _LIBRARIES = re.compile(r"(?:openai|anthropic|google\.genai|litellm|pydantic_ai|agents)(?:\.|$)")
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
 _FAILED_RESPONSE = re.compile(r"Responses stream .*\bcode='?(?:server_error|server_is_overloaded|rate_limit_exceeded)")
 """The OpenAI Agents SDK keeps only the text of such an event."""
-_SECRET_CHARS_MIN = 16
+_SECRET_CHARS_MIN = 17
+"""A shorter value in the environment is not hidden, because it may well be an ordinary word."""
+
+Meaning: TypeAlias = Outage | ModelError | None
 
 
 def find_outage(error: BaseException) -> Outage | None:
-    """Return the outage that an error stands for, if any."""
-    return found if isinstance(found := classify(error), Outage) else None
+    """Return the outage that an error stands for, if any, whether or not a retry would use an attempt."""
+    meaning = classify(error)
+    if isinstance(meaning, StepOutage):
+        return meaning.outage
+    return meaning if isinstance(meaning, Outage) else None
 
 
-def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) -> Outage | ModelError | None:
+def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) -> Meaning:
     """Return the outage or the provider's failure that an error stands for, if any."""
     if error is None or error in seen or is_replayed(error):
         return None
+    meaning = _meaning(error, (*seen, error))
+    if isinstance(meaning, ModelOutage) and restarts_step(error):
+        return StepOutage(meaning)
+    return meaning
+
+
+def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
     if isinstance(error, Outage | ModelError):
         return error
     if isinstance(error, PermanentError | InvalidRequest | Forbidden | RetryAfter | Throttled):
         return None  # The handler has decided.
-    seen = (*seen, error)
     if isinstance(error, BaseExceptionGroup):
-        members = [classify(each, seen) for each in error.exceptions]
-        is_refused = all(isinstance(each, ModelRefusal) for each in members)
-        return next((each for each in members if is_refused or isinstance(each, Outage)), None)
-    request = _attribute(error, "request") or _attribute(_attribute(error, "response"), "request")
-    with suppress(Exception):  # Any exception may have attributes of these names.
-        request = requests_adapter.Request(request) if request and isinstance(request.url, str) else request
-        if _is_model_call(request) and (own := _read(error, request)):
-            return own
+        return _of_group([classify(each, seen) for each in error.exceptions])
+
     # Wrappers such as LiteLLM's copy the status, and raise without `from`.
     is_wrapper = isinstance(_attribute(error, "status_code"), int)
-    if found := classify(error.__cause__ or (error.__context__ if is_wrapper else None), seen):
-        return found
+    of_cause = classify(error.__cause__ or (error.__context__ if is_wrapper else None), seen)
+    if isinstance(of_cause, StepOutage):
+        return of_cause
+    request = _attribute(error, "request") or _attribute(_attribute(error, "response"), "request")
+    own = None
+    with suppress(Exception):  # Any exception may have attributes of these names.
+        if request and isinstance(request.url, str):
+            request = requests_adapter.Request(request)
+        if _is_model_call(request):
+            own = _translate(error, request)
+    if own or of_cause:
+        return own or of_cause
     with suppress(Exception):
         if any(_LIBRARIES.match(kind.__module__) for kind in type(error).__mro__):
-            return _read(error, request)
+            return _translate(error, request)
     return None
 
 
+def _of_group(members: list[Meaning]) -> Meaning:
+    """Return the meaning of a group. One outage is enough, but it is a refusal only if every member is."""
+    for kind in (StepOutage, Outage):
+        for member in members:
+            if isinstance(member, kind):
+                return member
+    is_refused = all(isinstance(member, ModelRefusal) for member in members)
+    return members[0] if is_refused else None
+
+
 def _is_model_call(request: Any) -> bool:
-    return bool(request and request.method == "POST") and bool(
-        meterable(request) or billed_api(request.url.host, request.url.path)
-    )
+    if not request or request.method != "POST":
+        return False
+    return bool(meterable(request) or billed_api(request.url.host, request.url.path))
 
 
-def _read(error: BaseException, request: Any) -> ModelError | None:
-    """Translate a provider's error."""
-    host, response = request.url.host if request else "", _attribute(error, "response")
-    keys = {*(keys_of(request) if request else ()), *(key for key in environment_keys() if key[_SECRET_CHARS_MIN:])}
-    classes, body = {kind.__name__ for kind in type(error).__mro__}, _attribute(error, "body")
-    if classes & _TRANSPORT_CLASSES:
+def _translate(error: BaseException, request: Any) -> ModelError | None:
+    """Return what the exception of a provider's client means."""
+    host = request.url.host if request else ""
+    class_names = {kind.__name__ for kind in type(error).__mro__}
+    if class_names & _TRANSPORT_CLASSES:
         return transport_error(host, error)
+
+    keys = {key for key in environment_keys() if len(key) >= _SECRET_CHARS_MIN}
+    if request:
+        keys |= keys_of(request)
+    response = _attribute(error, "response")
+    body = _attribute(error, "body")
     status = _attribute(error, "status_code") or _attribute(response, "status_code") or _attribute(response, "status")
     if isinstance(status, int) and status >= 300:
         headers = _attribute(response, "headers") or _attribute(error, "headers") or {}
         text = _attribute(response, "text")
-        return status_error(host, status, headers, text if text and isinstance(text, str) else str(body or error), keys)
-    is_event = bool(body) and "APIError" in classes and "APIResponseValidationError" not in classes
-    return event_error(host, body or error, keys) if is_event or _FAILED_RESPONSE.match(str(error)) else None
+        if not text or not isinstance(text, str):
+            text = str(body or error)
+        return status_error(host, status, headers=headers, body=text, keys=keys)
+
+    is_event = bool(body) and "APIError" in class_names and "APIResponseValidationError" not in class_names
+    if is_event or _FAILED_RESPONSE.match(str(error)):
+        return event_error(host, body or error, keys)
+    return None
 
 
 def _attribute(value: object, name: str) -> Any:

@@ -364,6 +364,26 @@ class SettleTokens(Request[None]):
     record: ModelCall | None
 
 
+class AwaitProvider(Request[bool]):
+    """Wait before a model call is sent again. Return False if it may not wait, or the worker is stopping.
+
+    The task shows as waiting until `EndProviderWait`.
+    """
+
+    call: int
+    """Tells apart the attempt's calls that wait."""
+    fault: str
+    delay_s: float
+    failed_s: float
+    """How long the failed try took. Like the delay, it does not count towards the task's timeout."""
+
+
+class EndProviderWait(Request[None]):
+    """Say that a call of `AwaitProvider` has had its last try."""
+
+    call: int
+
+
 class Submit(Request[str]):
     """Submit a child task and return its id."""
 
@@ -515,6 +535,8 @@ RuntimeRequest: TypeAlias = (
     | ReserveTokens
     | ReportUsage
     | SettleTokens
+    | AwaitProvider
+    | EndProviderWait
     | Submit
     | CheckSubmission
     | ListSchedules

@@ -272,7 +272,13 @@ class Adapter:
             name: Shown in errors.
             role: See `step`. A "node" may be either: it counts as a tool until it calls a model.
         """
-        return self._replay.working(name, _ROLES.get(role, "effect"), is_node=role == "node")
+        return self._replay.working(name, _ROLES.get(role, "effect"), is_node=role != "tool")
+
+    def raise_outages(self) -> None:
+        """Give the enclosing `working` block the effect of `Step(wait_for_provider=False)`."""
+        work = self._replay.work
+        assert work is not None
+        work.waits_for_provider = False
 
     @contextmanager
     def acting_for_handler(self) -> Iterator[None]:

@@ -40,6 +40,8 @@ class Step:
             An async function is cancelled. A plain one cannot be stopped, so it runs on and its result is ignored.
         at_most_once: Record the start first. If the step is cut off, a replay raises `OutcomeUnknown` instead of
             calling the function again. If it has failed, a replay raises its exception.
+        wait_for_provider: During an outage, a model call inside the step waits and is sent again, so that the step
+            need not start over. Pass False if the step has a fallback of its own, and needs the error at once.
 
     Raises:
         InvalidRequest: A value is invalid, or `at_most_once` is combined with retries.
@@ -56,6 +58,7 @@ class Step:
     retries: int = 0
     timeout_s: float | None = None
     at_most_once: bool = False
+    wait_for_provider: bool = True
 
     def __post_init__(self) -> None:
         check_name(self.name)
@@ -83,6 +86,7 @@ async def run_step(replay: Replay, step: Step, function: Callable[[], Awaitable[
     scope, work = replay.scope, replay.work
     assert work is not None
     scope.is_covered, work.may_repeat = True, bool(step.retries)
+    work.waits_for_provider = step.wait_for_provider
     started, timed_out = f"{scope.path}/started", f"{scope.path}/timed out after {step.timeout_s}"
     if step.at_most_once and (failure := await replay.recall(started)) is not None:
         raise (failure and restore_failure(failure)) or OutcomeUnknown(
@@ -117,13 +121,18 @@ def _is_final(error: Exception) -> bool:
 
 
 async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]], error: Exception) -> Any:
-    assert replay.work is not None
+    work = replay.work
+    assert work is not None
     assert step.timeout_s is not None
-    replay.work.until_s = asyncio.get_running_loop().time() + step.timeout_s
+    loop = asyncio.get_running_loop()
+    work.until_s = loop.time() + step.timeout_s
     call = asyncio.create_task(run_for(current_caller(), function()))
     call.add_done_callback(lambda _: call.cancelled() or call.exception())
     try:
-        await asyncio.wait([call], timeout=step.timeout_s)
+        awaited_until_s = 0.0
+        while not call.done() and awaited_until_s < work.until_s:  # A wait for a provider moves the end.
+            awaited_until_s = work.until_s
+            await asyncio.wait([call], timeout=awaited_until_s - loop.time())
     except asyncio.CancelledError:
         call.cancel()
         await asyncio.wait([call])

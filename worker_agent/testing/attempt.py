@@ -30,6 +30,7 @@ from worker_agent.runtime.cache.tuning import CacheTuning
 from worker_agent.runtime.replay.branches import started_tasks
 from worker_agent.runtime.requests import (
     Append,
+    AwaitProvider,
     CacheInvalidate,
     CacheVersion,
     Changes,
@@ -37,6 +38,7 @@ from worker_agent.runtime.requests import (
     Commit,
     ConfirmLease,
     DropSignals,
+    EndProviderWait,
     FinishBlob,
     ForgetReads,
     FreezeSandbox,
@@ -346,7 +348,10 @@ class MemoryAttempt:
                 return request.respond(cluster.clock.wall_ms())
             case ConfirmLease():
                 return request.respond(FOREVER_S)
-            case UseNetwork() | ReportUsage():
+            case AwaitProvider():
+                cluster.move_to(cluster.clock.wall_ms() + 1000 * request.delay_s)
+                return request.respond(True)
+            case UseNetwork() | ReportUsage() | EndProviderWait():
                 return request.respond(None)
             case CacheVersion(key):
                 return request.respond((tester.cache_versions.get(key, 0), tester.cache_tuning))

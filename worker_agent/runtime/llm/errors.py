@@ -2,6 +2,7 @@
 
 ModelError          uses an attempt
 |- ModelOutage      waits for the provider
+|- StepOutage       uses an attempt, after any delay that the provider asks for
 `- ModelRefusal     fails the task at once
 """
 
@@ -19,7 +20,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.errors import Outage, PermanentError
+from worker_agent.errors import Outage, PermanentError, RetryAfter
 
 DETAIL_CHARS_MAX = 600
 _FAULT = re.compile(
@@ -49,6 +50,18 @@ class ModelError(Exception):
 class ModelOutage(ModelError, Outage):
     """The provider cannot serve the call now."""
 
+    is_unanswered = False
+    """Whether it is certain that no part of a reply has arrived."""
+
+
+class StepOutage(ModelError, RetryAfter):
+    """An outage has ended a step that does more than call a model. Starting it again may repeat its effects."""
+
+    def __init__(self, outage: ModelOutage) -> None:
+        Exception.__init__(self, str(outage))  # RetryAfter would refuse a delay of 0, which means the usual backoff.
+        self.outage = outage
+        self.delay_s = outage.delay_s
+
 
 class ModelRefusal(ModelError, PermanentError):
     """The request is at fault, so sending it again would not help."""
@@ -66,7 +79,7 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
     detail, delay_s = _safe_detail(body, keys), requested_delay_s(headers, time.time())
     if _has_no_credit(status, detail):
         reason = f"the model endpoint at {host} reports that the account has no credit left (HTTP {status}): {detail}"
-        return ModelOutage(reason, delay_s)
+        return _unanswered(reason, delay_s)
     message = f"the model endpoint at {host} returned HTTP {status}"
     if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
         message += "; check the API key in OPENAI_API_KEY or llm.api_key_file"
@@ -74,9 +87,16 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
         message += f": {detail}" + ("; check the base URL and the model's name" if status == 404 else "")
     # OpenAI also uses 429 for a request that no wait lets in.
     if status >= 500 or status in (401, 408) or (status == 429 and "request too large" not in detail.lower()):
-        (outage := ModelOutage(message, delay_s)).is_rate_limit = status == 429
+        outage = _unanswered(message, delay_s)
+        outage.is_rate_limit = status == 429
         return outage
     return ModelRefusal(message) if status >= 400 else ModelError(message)
+
+
+def _unanswered(message: str, delay_s: float) -> ModelOutage:
+    outage = ModelOutage(message, delay_s)
+    outage.is_unanswered = True
+    return outage
 
 
 def event_error(host: str, event: object, keys: Iterable[str]) -> ModelError:
@@ -120,7 +140,9 @@ def transport_error(host: str, error: BaseException) -> ModelError:
         cause, advice = os.strerror(root.errno or 0), "the base URL and that the server runs"
     elif is_sent(error) and len(chain) > 1:
         cause = f"the connection broke off, {cause}"
-    return ModelOutage(f"the model endpoint at {host} is unreachable: {cause}; check {advice}")
+    outage = ModelOutage(f"the model endpoint at {host} is unreachable: {cause}; check {advice}")
+    outage.is_unanswered = not is_sent(error)
+    return outage
 
 
 def is_sent(error: BaseException) -> bool:

@@ -1,24 +1,28 @@
 """Meter one request of an httpx, httpx2 or requests client.
 
-The caller gets the provider's response unchanged, with two exceptions:
+The caller gets the provider's response unchanged, with three exceptions:
 
 - Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
+- During an outage, a call that is only a part of a step is sent again (replay/resending.py). That happens only while
+  the caller has seen nothing of the response. Each try has its own reservation.
 
 charge.py holds the reservation, receiver.py reads the reply, and relay.py passes a stream on.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import Throttled
-from worker_agent.runtime.llm.charge import Charge, Failure
-from worker_agent.runtime.llm.errors import ModelRefusal, is_sent, status_error, transport_error
+from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
+from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, is_sent, status_error, transport_error
 from worker_agent.runtime.llm.libraries import connection_error, make_response
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.llm.receiver import Receiver
@@ -26,6 +30,12 @@ from worker_agent.runtime.llm.recording import Recording
 from worker_agent.runtime.llm.relay import Relay
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.replay.resending import DELAY_S_MAX, WAIT_S_MAX
+
+SIGNED_WAIT_S_MAX = 240.0
+"""AWS refuses a signature that is five minutes old. The client's own retry signs the request anew."""
+STALL_S_MAX = 30.0
+"""A thread gives up if the attempt's loop is this late in ending its wait. That loop may be waiting for the thread."""
 
 
 class Exchange:
@@ -41,8 +51,17 @@ class Exchange:
         self._account = account
         self._is_trusted = is_trusted
         self._recording = Recording(meter.replay, http)
-        self._receiver = Receiver(request, account)
-        self._charge = Charge(meter, self._receiver, self._recording, is_trusted=is_trusted)
+        is_signed = http.headers.get("authorization", "").startswith("AWS4-")
+        self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed else WAIT_S_MAX)
+        self.is_wanted: Callable[[], bool] = lambda: True
+        """Asked before the request is sent again. Replace it if the caller can go away without cancelling `send`."""
+        self._is_streamed = False
+        """Whether a stream of events has begun. After that, the request is never sent again."""
+        self._begin_try()
+
+    def _begin_try(self) -> None:
+        self._receiver = Receiver(self._request, self._account)
+        self._charge = Charge(self._meter, self._receiver, self._recording, is_trusted=self._is_trusted)
 
     async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:
         """Return the response of `send`, which makes the HTTP request.
@@ -51,13 +70,87 @@ class Exchange:
             Throttled: The quota requires a wait. See also `Meter.call`.
         """
         try:
+            while True:
+                try:
+                    response = await self._send_once(send)
+                except Exception:
+                    if not await self._await_next_try():
+                        raise
+                else:
+                    if not await self._await_next_try():
+                        return response
+                self._begin_try()
+        finally:
+            self._end_wait()
+
+    def send_blocking(self, send: Callable[[], Any]) -> Any:
+        """Do what `send` does, for a blocking client. It never waits for a provider on the attempt's loop."""
+        try:
+            while True:
+                try:
+                    response = self._send_once_blocking(send)
+                except Exception:
+                    if not self._await_next_try_blocking():
+                        raise
+                else:
+                    if not self._await_next_try_blocking():
+                        return response
+                self._begin_try()
+        finally:
+            self._end_wait()
+
+    async def settlement(self) -> Failure:
+        """Wait until the last try is charged, and return its failure, if any."""
+        return await self._charge.settlement()
+
+    # Between two tries
+
+    def _outage(self) -> ModelOutage | None:
+        """Return the outage that the try has met, if it came before the first event of a reply."""
+        settled = self._charge.settled
+        if self._is_streamed or self._charge.is_sent_first or not settled.done():
+            return None
+        failure = settled.result()
+        return failure if isinstance(failure, ModelOutage) else None
+
+    async def _await_next_try(self) -> bool:
+        """Return whether to send the request again, after waiting for that."""
+        outage = self._outage()
+        if self._wait is None or outage is None:
+            return False
+        waiting = asyncio.run_coroutine_threadsafe(self._wait.wait(outage), self._meter.loop)
+        return await asyncio.wrap_future(waiting) and self.is_wanted()
+
+    def _await_next_try_blocking(self) -> bool:
+        outage = self._outage()
+        if self._wait is None or outage is None or not self._charge.may_block:
+            return False
+        waiting = asyncio.run_coroutine_threadsafe(self._wait.wait(outage), self._meter.loop)
+        try:
+            return waiting.result(timeout=outage.delay_s + DELAY_S_MAX + STALL_S_MAX) and self.is_wanted()
+        except (TimeoutError, CancelledError):
+            waiting.cancel()
+            return False
+
+    def _end_wait(self) -> None:
+        if self._wait is None:
+            return
+        if self._outage() is None:
+            self._wait.note_answer()
+        if self._wait.has_begun:
+            call_soon(self._meter.loop, self._wait.close)
+
+    # One try
+
+    async def _send_once(self, send: Callable[[], Awaitable[Any]]) -> Any:
+        try:
             recorded = await self._charge.admit()
             if recorded is not None:
                 return recorded
             self._receiver.reading.is_billable = True
             response = await send()
             self._read_headers(response)
-            if self._is_open_stream(response):
+            if self._is_streamed and not response.is_closed:
                 Relay(self._http, response, self._receiver, self._charge).start()
                 return response
             try:
@@ -73,8 +166,7 @@ class Exchange:
         _raise_unless_providers(await self._charge.settlement())
         return response
 
-    def send_blocking(self, send: Callable[[], Any]) -> Any:
-        """Do what `send` does, for a blocking client."""
+    def _send_once_blocking(self, send: Callable[[], Any]) -> Any:
         try:
             recorded = self._charge.admit_blocking()
             if recorded is not None:
@@ -82,7 +174,7 @@ class Exchange:
             self._receiver.reading.is_billable = True
             response = send()
             self._read_headers(response)
-            if self._is_open_stream(response):
+            if self._is_streamed and not response.is_closed:
                 Relay(self._http, response, self._receiver, self._charge).start_blocking()
                 return response
             try:
@@ -98,17 +190,11 @@ class Exchange:
         _raise_unless_providers(self._charge.settlement_blocking())
         return response
 
-    async def settlement(self) -> Failure:
-        """Wait until the call is charged, and return its failure, if any."""
-        return await self._charge.settlement()
-
     def _read_headers(self, response: Any) -> None:
         if self._account.is_shared:  # The autoscaler acts on it.
             record_rate_limit(response.headers)
         self._receiver.begin(response.headers.get("content-type", ""))
-
-    def _is_open_stream(self, response: Any) -> bool:
-        return bool(response.is_success and not response.is_closed and self._receiver.has_events)
+        self._is_streamed = response.is_success and self._receiver.has_events
 
     def _needs_body(self, response: Any) -> bool:
         """Return False for audio, which has no usage and which the caller may want to play as it arrives."""
@@ -119,9 +205,14 @@ class Exchange:
         receiver = self._receiver
         if not response.is_success:
             receiver.reading.is_billable = False
-            text = body.decode(errors="replace")
-            keys = self._account.keys
-            self._charge.end(status_error(receiver.host, response.status_code, response.headers, text, keys))
+            error = status_error(
+                receiver.host,
+                response.status_code,
+                headers=response.headers,
+                body=body.decode(errors="replace"),
+                keys=self._account.keys,
+            )
+            self._charge.end(error)
             return response
         receiver.take_whole(body)
         failure = receiver.failure()

@@ -230,6 +230,7 @@ class Proxy:
             return await send()
 
         exchange = Exchange(self._meter, outgoing, described, endpoint.account, is_trusted=False)
+        exchange.is_wanted = lambda: request.transport is not None  # The program may give up, and retry by itself.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._note_outage, exchange)
             with already_metered():

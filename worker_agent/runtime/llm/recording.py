@@ -28,6 +28,8 @@ class Recording:
 
     async def find(self) -> bool:
         """Return whether an earlier attempt has recorded a reply to the same address and body."""
+        if self._slot:  # The request is being sent again, and must not count as another occurrence.
+            return False
         request = self._request
         is_upload = "json" not in request.headers.get("content-type", "json")
         if is_upload or not self._replay.step_name:

@@ -35,13 +35,14 @@ from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.logs import current_logs
 from worker_agent.runtime.replay.branches import Branches, started_tasks
 from worker_agent.runtime.replay.committed import Committed, outline
-from worker_agent.runtime.replay.failures import restore_failure, store_failure
+from worker_agent.runtime.replay.failures import mark_restart, restore_failure, store_failure
 from worker_agent.runtime.replay.files import StepFiles
 from worker_agent.runtime.replay.identity import CallIdentity, current_paths, digest, without_paths
 from worker_agent.runtime.replay.journal import NOTES, PART, CallRecord, Journal, Role
 from worker_agent.runtime.replay.order import Order, settle
 from worker_agent.runtime.replay.output import Output, Position, to_ranges
 from worker_agent.runtime.replay.reads import Reads
+from worker_agent.runtime.replay.resending import WAIT_S_MAX, ProviderWait, call_patiently
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.waits import Approvals, Pending, WaitEnd, Waits, Work
 from worker_agent.runtime.replay.writer import JournalWriter
@@ -498,6 +499,10 @@ class Replay:
                     await self.waits.wait(Pending(work, is_leaving=True))
                 writer.now_ms = now_ms
             yield
+        except Exception as error:
+            if work.may_have_effects:
+                mark_restart(error)
+            raise
         finally:
             _work.reset(token)
             self.waits.steps.discard(work)
@@ -508,6 +513,21 @@ class Replay:
         """The innermost step in flight around the current code."""
         return _work.get()
 
+    def provider_wait(self, wait_s_max: float = WAIT_S_MAX) -> ProviderWait | None:
+        """Return the waits of a model request, or None outside steps and in a model step. Any thread may ask."""
+        work = _work.get()
+        is_in_flight = work in self.waits.steps  # A task or thread may outlive the step that started it.
+        if work and is_in_flight and (work.role != "model" or work.is_node):
+            return ProviderWait(self._runtime, work, wait_s_max)
+        return None
+
+    def _waiting_in_place(self, function: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
+        """Make a model step that is a part of another step wait as a whole, after it has tried its own fallbacks."""
+        work = _work.get()
+        if work and work.parent:
+            return partial(call_patiently, function, ProviderWait(self._runtime, work), self._is_outage)
+        return function
+
     async def _run(
         self, call: CallRecord, step: CallScope, function: Callable[[], Awaitable[Any]], has_files: bool
     ) -> Any:
@@ -515,6 +535,8 @@ class Replay:
         if self._output.unsent and not self.order.is_replaying:
             await self.writer.flush_output()
         call.started_ms = _now_ms()
+        if call.role == "model":
+            function = self._waiting_in_place(function)
         try:
             with self._enter(step):
                 try:

@@ -15,6 +15,7 @@ PART_CHARS_MAX = 8_000
 PARTS_MAX = 32
 """Limits the attributes of an exception, and the members of a group and its subgroups together."""
 _REPLAYED = "_is_replayed"
+_RESTARTS = "_restarts_step"
 
 
 def store_failure(error: BaseException) -> str:
@@ -34,6 +35,16 @@ def is_replayed(error: BaseException) -> bool:
     return _REPLAYED in vars(error)
 
 
+def mark_restart(error: BaseException) -> None:
+    """Note that an exception has ended a step that may have had effects, which a retry would repeat."""
+    vars(error)[_RESTARTS] = True
+
+
+def restarts_step(error: BaseException) -> bool:
+    """Return whether `mark_restart` was called for an exception."""
+    return _RESTARTS in vars(error)
+
+
 def explain_replayed(error: BaseException) -> None:
     """Add a note to an error that ends the attempt, if it comes from a failure that no retry can change."""
     causes = [error]
@@ -49,7 +60,7 @@ def explain_replayed(error: BaseException) -> None:
 
 def _describe(error: BaseException, parts_max: int) -> dict[str, Any]:
     message = _message(error)
-    attributes = {name: each for name, each in vars(error).items() if name != _REPLAYED}
+    attributes = {name: each for name, each in vars(error).items() if name not in (_REPLAYED, _RESTARTS)}
     if isinstance(error, OSError):
         attributes |= {name: each for name in ("errno", "strerror", "filename") if (each := getattr(error, name))}
     fields = {

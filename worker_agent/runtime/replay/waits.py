@@ -53,6 +53,17 @@ class Work:
     """Whether a step with the role "effect" has finished inside it."""
     until_s: float = 0
     """The end of its own timeout, on the loop's clock."""
+    waits_for_provider: bool = True
+    """See `Step`. This and the next two fields belong to resending.py."""
+    outage_since_ms: int = 0
+    """Since when the model calls directly inside it have failed, or 0."""
+    excused_until_s: float = 0
+    """`until_s` already allows for the waits for a provider up to this time."""
+
+    @property
+    def may_have_effects(self) -> bool:
+        """Whether it runs the app's code, so that starting it again may repeat an action."""
+        return self.role == "effect" or self.is_node
 
     def chain(self) -> list[Work]:
         """Return this step and those around it."""

@@ -136,6 +136,11 @@ class Claim:
         """When the instance last showed that it still holds the attempt."""
         self.report = NO_REPORT
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether its handler is idle, or waits for a provider."""
+        return bool(self.report.idle_since_unix_ms or self.report.provider_fault)
+
     def idle_ms(self, now_ms: int) -> int:
         """Return for how long it has waited for a time, a signal or a child."""
         idle_ms = self.report.idle_ms + now_ms - (self.report.idle_since_unix_ms or now_ms)

@@ -92,8 +92,9 @@ class LoadMeter:
             self.observe("error_rate", entry, 0 if succeeded else 100)
             self._symptoms.on_result(entry.name, result)
         if succeeded or is_retried:
-            totals.service_s_total += duration_ms / 1000
-            self.observe("service_time", entry, duration_ms)
+            service_ms = max(0, duration_ms - claim.report.provider_wait_ms)  # Or an outage would look like demand.
+            totals.service_s_total += service_ms / 1000
+            self.observe("service_time", entry, service_ms)
         if succeeded:
             self.observe("tasks_completed", entry, 1)
             self.observe("response_time", entry, _latency_ms(claim, now_ms))

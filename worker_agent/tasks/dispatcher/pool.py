@@ -402,9 +402,15 @@ class Pool:
 
     def _has_enough_retries(self) -> bool:
         """Return whether the retries of tasks in an outage hold half of the slots. The rest is kept for other tasks."""
-        running = len(self.obstacles.retrying)
+        if not self.obstacles.retrying:  # Calls that wait in place must not shut out the retries of another provider.
+            return False
         slots = sum(each.status.slots for each in self.usable_offers())
-        return running > 0 and running + self.dispatcher.others[f"retries {self.name}"] >= slots // 2
+        return self.slots_in_outage() + self.dispatcher.others[f"retries {self.name}"] >= slots // 2
+
+    def slots_in_outage(self) -> int:
+        """Return how many running tasks try a provider again, in a new attempt or from inside a step."""
+        in_place = {claim.entry for claim in self.claims if claim.report.provider_fault}
+        return len(self.obstacles.retrying | in_place)
 
     def _has_full_share(self, user: str) -> bool:
         """Return whether a user already holds 90 % of the slots of a pool that others use too.
@@ -442,7 +448,7 @@ class Pool:
         usage = Counter({f"queue {self.name} {queue}": size for queue, size in self.queue_sizes.items()})
         failures = self.balancer.failures(self._clock.monotonic())
         usage.update({f"failures {self.name} {name}": count for name, count in failures.items()})
-        usage[f"retries {self.name}"] = len(self.obstacles.retrying)
+        usage[f"retries {self.name}"] = self.slots_in_outage()
         for lane in self.ready.lanes.values():
             usage[f"users {self.name} {lane.priority}"] += round(lane.weight)
             usage[f"background {self.name}"] |= lane.priority == BACKGROUND

@@ -59,7 +59,7 @@ class ProgressMeter:
         quiet = defaultdict[str, Counter[int]](Counter)
         overtaken = defaultdict[str, Counter[int]](Counter)
         for claim in claims:
-            entry, is_waiting = claim.entry, claim.report.idle_since_unix_ms
+            entry, is_waiting = claim.entry, claim.is_waiting
             since_ms = max(claim.task.attempts[-1].started_unix_ms, claim.report.progressed_unix_ms)
             quiet_s = 0 if is_waiting else max(0, now_ms - since_ms) // 1000
             if longest_s := max(quiet_s, earlier.get(claim, 0)):

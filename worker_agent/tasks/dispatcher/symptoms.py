@@ -83,7 +83,7 @@ def _report_obstacles(pool: Sample, source: Pool, now_ms: int) -> None:
     paused = [entry for entry, pause in obstacles.paused.items() if pause.is_repeated]
     worst = max(outages, key=lambda each: each.stalled_ms(now_ms), default=None)
     pool.values.update(
-        throttled_slots=len(obstacles.retrying),
+        throttled_slots=source.slots_in_outage(),
         tasks_throttled=sum(len(each.entries) for each in outages) - len(obstacles.retrying),
         throttled_time=worst.stalled_ms(now_ms) if worst else 0,
         tasks_over_quota=len(obstacles.over_quota) + parked,

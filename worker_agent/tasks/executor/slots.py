@@ -35,6 +35,7 @@ class Slots:
         self.busy = 0
         """The slots in use. It can exceed `slots`, because an attempt that ends a wait retakes its slot without
         asking."""
+        self._awaiting_provider: set[Hashable] = set()
         self._rng = rng
         self._reserved = self._ordinary = self._passed_over = 0
         self._demands: dict[Hashable, tuple[PoolDemand, float]] = {}
@@ -75,6 +76,16 @@ class Slots:
         """Count an attempt that takes a slot without asking, or with -1 one that gives its slot up."""
         self.busy += change
         self._ordinary += change if priority != P0 else 0
+
+    def admit_provider_wait(self, attempt: Hashable) -> bool:
+        """Return whether an attempt may keep its slot while it waits for a provider, and if so, count it."""
+        if len(self._awaiting_provider) < max(1, self.slots // 2):
+            self._awaiting_provider.add(attempt)
+        return attempt in self._awaiting_provider
+
+    def end_provider_wait(self, attempt: Hashable) -> None:
+        """Stop counting an attempt among those that wait for a provider."""
+        self._awaiting_provider.discard(attempt)
 
     def set_demand(self, dispatcher: Hashable, demand: PoolDemand, now_s: float) -> None:
         """Replace a dispatcher's demand. Its allotments go back if it is less urgent now, or needs fewer."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TaskAssignment
 from coordinator.api.v1.task_pb2 import TaskSignal, WakeCondition
@@ -51,6 +51,8 @@ class TimeLimit:
         self._extension_left_s = EXTENSION_S_MAX
         self._running_since_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._is_idle = False
+        self._pauses = 0
 
     def start(self) -> None:
         """Start counting. The assignment's limit is already within the deadline."""
@@ -67,9 +69,11 @@ class TimeLimit:
             self._left_s -= now_s - self._running_since_s
         if renews:
             self._left_s = self._assignment.timeout_s + extra_s
-        self._running_since_s = None if is_idle else now_s
+        self._is_idle = is_idle
+        is_stopped = is_idle or self._pauses > 0
+        self._running_since_s = None if is_stopped else now_s
         deadline_ms = self._assignment.deadline_unix_ms or 10**14
-        delay_s = min(math.inf if is_idle else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
+        delay_s = min(math.inf if is_stopped else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
         self._timer = self._loop.call_later(delay_s, self._on_expiry)
 
     def extend(self, delay_s: float) -> None:
@@ -78,6 +82,18 @@ class TimeLimit:
             self._left_s += (added_s := min(delay_s, self._extension_left_s))
             self._extension_left_s -= added_s
             self.update(is_idle=False)
+
+    @contextmanager
+    def paused(self, refund_s: float) -> Iterator[None]:
+        """Stop the clock during the block, and give back the `refund_s` that it has counted just before."""
+        self._left_s += refund_s
+        self._pauses += 1
+        self.update(is_idle=self._is_idle)
+        try:
+            yield
+        finally:
+            self._pauses -= 1
+            self.update(is_idle=self._is_idle)
 
     def close(self) -> None:
         """Cancel the timer permanently."""
@@ -166,6 +182,14 @@ class Waiter:
         finally:
             self._is_lingering = False
             self._on_change()
+
+    async def pause(self, duration_s: float) -> bool:
+        """Return True after `duration_s`, or False as soon as the attempt must leave. It does not count as idle."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(duration_s):
+                while not self.must_leave:
+                    await self._changed.wait()
+        return not self.must_leave
 
     def _outcome(self, request: Wait, stay_s: float) -> Wakeup | None:
         now_ms = self._clock.wall_ms()

@@ -360,12 +360,22 @@ class OwnerAttempt(Claim):
                 reason = f"instance {self.instance.id} did not receive the assignment"
                 self._end(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=reason))
 
+    def _on_provider_fault(self, now_ms: int) -> None:
+        """React to a model call that begins or ends a wait for its provider."""
+        self.owner.dispatcher.changed_pools.add(self.pool)
+        if self.entry.line:  # The tasks behind it get their whole time to live once the wait is over.
+            self.entry.line.held_until_ms = now_ms
+        self._tell_of_obstacle()
+
     def _on_report(self, report: AttemptReport) -> None:
         task, last, now_ms = self.task, self.task.attempts[-1], self.owner.clock.wall_ms()
         if bool(report.idle_since_unix_ms) != bool(self.report.idle_since_unix_ms):
             self.owner.dispatcher.changed_pools.add(self.pool)
+        has_new_fault = report.provider_fault != self.report.provider_fault
         # Copy the report, because a reference to it would keep the whole received frame in memory.
         self.report = AttemptReport.FromString(report.SerializeToString())
+        if has_new_fault:
+            self._on_provider_fault(now_ms)
         if self.entry.memory_mb:
             residents.on_report(self.entry)
         last.app_version = report.app_version[:VERSION_CHARS_MAX] or last.app_version

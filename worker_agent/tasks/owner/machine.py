@@ -590,7 +590,7 @@ class Owner:
             held_ms = now_ms if live.home.is_suspended else live.home.resumed_ms
             if live.line:
                 head = live.line.head
-                is_idle = head.attempt and head.attempt.report.idle_since_unix_ms
+                is_idle = head.attempt and head.attempt.is_waiting
                 is_held = head.phase is Phase.SUSPENDED or head.is_in_outage or is_idle
                 held_ms = max(held_ms, now_ms if is_held else live.line.held_until_ms)
             expires_ms = held_ms + round(1000 * model.CLASSES[live.priority].ttl_s)

@@ -37,6 +37,7 @@ from worker_agent.tasks.owner.rows import INDEX, LINES, OUTPUTS, PAGE_ROWS, RELA
 
 if TYPE_CHECKING:
     from worker_agent.tasks.owner.machine import Owner
+    from worker_agent.tasks.owner.serial import LiveTask
 
 LOGS = {"steps": STEPS, "outputs": OUTPUTS, "lines": LINES}
 INDEXED_STATES = {
@@ -52,6 +53,8 @@ RELATIVES_DEPTH_MAX = 3
 """A caller learns of the outages and pauses of descendants down to this level."""
 SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
 _NEWEST = 1 << 55
+_AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
+
 Candidate = tuple[int, Home, str]
 """A task's sequence, home and id."""
 
@@ -108,16 +111,24 @@ def obstacle(owner: Owner, task: Task, depth: int = 0) -> str:
         child = owner.row(owner.gate_of(task.id), child_id)  # Only the same user's.
         if child and (reason := obstacle(owner, child.task, depth + 1)):
             return f"it awaits task {child_id}: {reason}"
+    if entry and entry.attempt and entry.attempt.report.provider_fault:
+        return f"{_AWAITS_PROVIDER}{model.CAUSE}{entry.attempt.report.provider_fault}"
     if entry is None or entry.attempt:
         return ""
-    if entry.line and (head := entry.line.head) is not entry and head.is_in_outage:
-        cause = cause_of(owner.row_of(head).task)
+    if entry.line and (head := entry.line.head) is not entry and (cause := _provider_fault(owner, head)):
         return f"task {head.id} of the same user must finish first, and waits for a provider{model.CAUSE}{cause}"
     if task.outage_unix_ms and (entry.phase is not Phase.READY or owner.dispatcher.pool(entry.pool).usable_offers()):
-        return f"it waits for a provider, and is retried for up to an hour{model.CAUSE}{cause_of(task)}"
+        return f"{_AWAITS_PROVIDER}{model.CAUSE}{cause_of(task)}"
     if task.pauses and entry.is_suspended:
         return f"it is paused until the app's code can replay it{model.CAUSE}{cause_of(task)}"
     return ""
+
+
+def _provider_fault(owner: Owner, entry: LiveTask) -> str:
+    """Return why a task waits for a provider, between two attempts or within one, or ""."""
+    if entry.attempt and entry.attempt.report.provider_fault:
+        return entry.attempt.report.provider_fault
+    return cause_of(owner.row_of(entry).task) if entry.is_in_outage else ""
 
 
 def waiting_reason(owner: Owner, task: Task) -> str:

@@ -59,7 +59,8 @@ class ThreadFollower(Subscriber):
     def _find_obstacles(self, head: ThreadRow) -> None:
         owner, found = self.home.owner, set()
         for entry in filter(None, (owner.entries.get(each.id) for each in head.turns)):
-            if not entry.attempt and (reason := queries.obstacle(owner, owner.row_of(entry).task)):
+            is_running = entry.attempt and not entry.attempt.report.provider_fault
+            if not is_running and (reason := queries.obstacle(owner, owner.row_of(entry).task)):
                 found.add((entry.id, reason if self._scope.user is None else reason.partition(CAUSE)[0]))
         self._obstacles += sorted(found - self._told)
         self._told = {each for each in self._told | found if each[0] in owner.entries}

@@ -70,6 +70,8 @@ def confine_frame(
 def _confine_report(report: AttemptReport) -> None:
     report.DiscardUnknownFields()
     report.app_version = report.app_version[:NAME_CHARS_MAX]
+    report.provider_fault = report.provider_fault[:ERROR_CHARS_MAX]
+    _check_numbers(report.provider_wait_ms)
     _check_wait(report.wait)
     _check_numbers(report.started_unix_ms, report.idle_ms, report.idle_since_unix_ms, report.progressed_unix_ms)
 

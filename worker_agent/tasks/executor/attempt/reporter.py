@@ -25,6 +25,7 @@ class Reporter:
         self._holder = services.holder
         self._clock = services.clock
         self._report = AttemptReport()
+        self._provider_wait_since_ms = 0
         self._progress_due_s = services.clock.monotonic() + PROGRESS_REPORT_S
 
     def send(self) -> None:
@@ -64,6 +65,17 @@ class Reporter:
         if report.idle_since_unix_ms:
             report.idle_ms += now_ms - report.idle_since_unix_ms
         report.idle_since_unix_ms = now_ms if is_idle else 0
+
+    def send_provider_fault(self, fault: str) -> None:
+        """Report why a model call waits for its provider, or with "" that none does."""
+        report = self._report
+        now_ms = self._clock.wall_ms()
+        if report.provider_fault:
+            report.provider_wait_ms += now_ms - self._provider_wait_since_ms
+        self._provider_wait_since_ms = now_ms
+        report.progressed_unix_ms = now_ms
+        report.provider_fault = fault
+        self.send()
 
     def send_wait(self, wait: WakeCondition | None) -> None:
         """Report what the handler waits for."""

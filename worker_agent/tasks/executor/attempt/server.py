@@ -21,6 +21,7 @@ from worker_agent.runtime.channel import resolved
 from worker_agent.runtime.replay.inputs import InputRecorder
 from worker_agent.runtime.requests import (
     Append,
+    AwaitProvider,
     BlobRequest,
     CacheInvalidate,
     CacheVersion,
@@ -28,6 +29,7 @@ from worker_agent.runtime.requests import (
     Commit,
     ConfirmLease,
     DropSignals,
+    EndProviderWait,
     FinishBlob,
     ForgetReads,
     FreezeSandbox,
@@ -163,7 +165,7 @@ class RequestServer:
                 return await self._serve_step(request)
             case Wait() | Result() | Linger() | DropSignals():
                 return await self._serve_wait(request)
-            case ReserveTokens() | ReportUsage() | SettleTokens():
+            case ReserveTokens() | ReportUsage() | SettleTokens() | AwaitProvider() | EndProviderWait():
                 return await self._serve_model_call(request)
             case ReadLog() | ReadKeys() | ReadJournal() | ForgetReads() | ListSchedules():
                 return await self._link.serve(request)
@@ -290,8 +292,15 @@ class RequestServer:
 
     # Model calls
 
-    async def _serve_model_call(self, request: ReserveTokens | ReportUsage | SettleTokens) -> Response:
+    async def _serve_model_call(
+        self, request: ReserveTokens | ReportUsage | SettleTokens | AwaitProvider | EndProviderWait
+    ) -> Response:
         match request:
+            case AwaitProvider():
+                return request.respond(await self._waits.provider.wait(request))
+            case EndProviderWait(call):
+                self._waits.provider.end(call)
+                return request.respond(None)
             case ReserveTokens():
                 if not request.frees_space and not request.is_sent:
                     await self._check_room()

@@ -10,6 +10,7 @@ from coordinator.api.v1.task_pb2 import Task
 from worker_agent.quotas.attempt import AttemptQuotas
 from worker_agent.runtime.requests import Wait, Wakeup
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
+from worker_agent.tasks.executor.attempt.provider import ProviderWaits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.link import OwnerLink
@@ -41,7 +42,18 @@ class AttemptWaits:
         self._limit = limit
         self._reporter = reporter
         self._awaited_children = 0
+        self._services = services
+        self._provider: ProviderWaits | None = None
         self.waiter = Waiter(services.clock, self._on_wait_change)
+
+    @property
+    def provider(self) -> ProviderWaits:
+        """The waits for a model provider, which keep the slot. Created on first use, because they are rare."""
+        if self._provider is None:
+            self._provider = ProviderWaits(
+                self._state, self._services, waiter=self.waiter, limit=self._limit, reporter=self._reporter
+            )
+        return self._provider
 
     @property
     def is_waiting(self) -> bool:
@@ -55,6 +67,8 @@ class AttemptWaits:
 
     def close(self) -> None:
         """Free the slot for good."""
+        if self._provider:
+            self._provider.close()
         self._idle_attempts.discard(self._state.held)
         self._holder.set_has_slot(self._state.held, False)
 

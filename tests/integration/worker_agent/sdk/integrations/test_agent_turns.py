@@ -150,7 +150,11 @@ async def test_an_outage_beside_a_busy_delegate_is_tried_again(
     calls.append(call("work", place=f"{job}/{'down' if place == 'down' else 'up'}"))
     if place != "down":
         model.fail(f"{job}/{place}", 503)
-    result = await run_through_outage(tester, chat, {"message": script(job, calls, "done"), "stream": stream}, job)
+    arguments = {"message": script(job, calls, "done"), "stream": stream}
+    if place == "a/model/0" and chat.startswith("pydantic_ai"):  # That delegate runs inside its tool's step.
+        result = await tester.run(chat, arguments, user="ann")
+    else:
+        result = await run_through_outage(tester, chat, arguments, job)
     assert (result["text"], result["requests"]) == ("done", 6)
     assert {each: count for each, count in model.visits(job).items() if count != 1} == {place: 2}
 

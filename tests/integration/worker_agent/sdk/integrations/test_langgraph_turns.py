@@ -13,6 +13,7 @@ import openai
 import pytest
 from langchain.agents import create_agent
 from langchain_core.messages import AIMessage
+from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.channels.delta import DeltaChannel
@@ -21,7 +22,7 @@ from langgraph.config import get_store, get_stream_writer
 from langgraph.func import entrypoint, task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, create_react_agent
-from langgraph.types import Send, interrupt
+from langgraph.types import RetryPolicy, Send, interrupt
 
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import (
@@ -333,6 +334,9 @@ async def test_each_node_and_tool_call_keeps_an_idempotency_key_of_its_own() -> 
     assert len(set(keys)) == len({key for _, key in keys}) == 5
 
 
+NO_WAIT: Any = {"metadata": {"wait_for_provider": False}}
+
+
 @pytest.mark.parametrize("shape", ["client", "step", "subgraph without checkpoints"])
 async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: str, shape: str) -> None:
     """The failed call is made again, although the other node has finished a step since."""
@@ -354,7 +358,7 @@ async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: st
 
     is_inner = shape.startswith("subgraph")
     graph = build(think, work, parallel=True, checkpointer=False if is_inner else None)
-    async with serve(durable(build(graph) if is_inner else graph)) as tester:
+    async with serve(durable((build(graph) if is_inner else graph).with_config(NO_WAIT))) as tester:
         for _ in range(2):
             model.fail(f"{job}/model/0", 503)
             with pytest.raises(openai.InternalServerError) as raised:
@@ -364,15 +368,22 @@ async def test_an_outage_cuts_off_no_parallel_node(model: ScriptedModel, job: st
         assert calls == {"work": 3 if is_inner else 1}
 
 
-async def test_a_node_falls_back_to_another_model_after_a_429(model: ScriptedModel, job: str) -> None:
+@pytest.mark.parametrize(
+    ("options", "reply"), [({}, "hello"), ({"retry_policy": RetryPolicy()}, "hello"), (NO_WAIT, "fallback")]
+)
+async def test_a_node_waits_after_a_429_unless_it_asks_to_fall_back(
+    model: ScriptedModel, job: str, options: dict[str, Any], reply: str
+) -> None:
     """The attempt goes on."""
 
     async def think(_: Log) -> Log:
-        return {"log": [(await chat_model().with_fallbacks([chat_model()]).ainvoke(script(job, "hello"))).content]}
+        fallback = RunnableLambda(lambda _: AIMessage("fallback"))
+        return {"log": [(await chat_model().with_fallbacks([fallback]).ainvoke(script(job, "hello"))).content]}
 
     model.fail(f"{job}/model/0", 429)
-    async with serve(durable(build(think))) as tester:
-        assert await tester.run("turn", user="ann") == ["in", "hello"]
+    graph = StateGraph(Log).add_node("think", think, **options).add_edge(START, "think").compile()
+    async with serve(durable(graph)) as tester:
+        assert await tester.run("turn", user="ann") == ["in", reply]
 
 
 async def test_a_router_that_fails_is_tried_again() -> None:

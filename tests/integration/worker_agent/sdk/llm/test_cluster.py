@@ -78,10 +78,10 @@ def test_a_confined_program_is_charged_through_the_proxy(client: ClusterClient, 
 
 @pytest.mark.full
 def test_another_client_waits_out_an_outage_and_is_charged_once(client: ClusterClient, provider: Provider) -> None:
-    provider.script += [failure(429, retry_after="0.1") for _ in range(3)]  # The client retries twice.
-    task = client.tasks.submit("ask_openai", {"failures": 2}, user="ola")
+    provider.script += [failure(429, retry_after="0.1") for _ in range(3)]  # More than the client retries.
+    task = client.tasks.submit("ask_openai", {"failures": 1}, user="ola")
     assert task.result(WAIT_S) == "HI"
-    assert ["429" in each.error for each in task.get().attempts] == [True, False, False]
+    assert ["429" in each.error for each in task.get().attempts] == [False, False]
     assert settled_tokens(client, "ola") == TOKENS
     assert [(each.model, each.cost_usd) for each in client.quotas.history("model", user="ola")] == [("own", 0.15)]
 

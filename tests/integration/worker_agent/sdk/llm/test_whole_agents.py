@@ -1,0 +1,73 @@
+"""Frameworks without an adapter repeat no tool. Their newest releases are installed outside the environment."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from coordinator.client import TaskFailed
+from tests.integration.worker_agent.sdk.llm.shop import Shop, await_waiting, open_shop
+from tests.support.app_cluster import start_all
+from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.environment import ROOT, cache_directory, create_once, run_uv
+from worker_agent.testing import Hold, HttpError, ModelReply, ToolCall
+
+pytestmark = pytest.mark.campaign
+
+PACKAGES = ("strands-agents[openai]", "google-adk", "smolagents[openai]", "litellm")
+MODULES = "strands.models.openai google.adk.runners smolagents litellm langchain_openai langgraph.graph"
+FRAMEWORKS = ("strands", "adk", "smolagents", "litellm")
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
+    packages = cache_directory() / "frameworks" / "site-packages"
+    command = ["install", "--compile-bytecode", "--target", str(packages), *PACKAGES]
+    create_once(packages, lambda: run_uv(ROOT, command, "installing the frameworks"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+        patch.setenv("TEST_IMPORTS", MODULES)
+        patch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")  # Otherwise it downloads its prices.
+        with open_shop(tmp_path_factory.mktemp("shop")) as opened:
+            yield opened
+
+
+@pytest.mark.parametrize("framework", [*FRAMEWORKS, "langgraph"])
+def test_an_outage_repeats_no_tool(shop: Shop, framework: str) -> None:
+    """It lasts for more tries than the clients make by themselves."""
+    order = shop.order(HttpError(502))
+    task = shop.cluster.client().tasks.submit("support", {"framework": framework, "order": order}, user=order)
+    await_waiting(task)
+    wait_until(lambda: shop.asked_after_refund[order] >= 5, "the call has been sent five times")
+    del shop.faults[order]
+    assert task.result(WAIT_S) == "Done."
+    assert (len(task.get().attempts), shop.refunds(order)) == (1, 1)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_cut_off_call_runs_no_tool(shop: Shop, framework: str) -> None:
+    order = shop.order(HttpError(400))
+    shop.model.script.append(ModelReply(tool_calls=[ToolCall("refund", {"order": order})], fault="token_limit"))
+    task = shop.cluster.client().tasks.submit("support", {"framework": framework, "order": order}, user=order)
+    with pytest.raises(TaskFailed, match="cut off in a tool call"):
+        task.result(WAIT_S)
+    assert (len(task.get().attempts), shop.refunds(order)) == (1, 0)
+
+
+def test_a_tool_in_a_nested_step_survives_a_crash(shop: Shop) -> None:
+    """A tool that is no step runs again."""
+    client = shop.cluster.client()
+    orders, tasks = {}, []
+    for framework in FRAMEWORKS:
+        for is_step in (True, False):
+            hold = Hold()
+            order = orders[framework, is_step] = shop.order(ModelReply("Done.", hold=hold))
+            arguments = {"framework": framework, "order": order, "is_step": is_step}
+            tasks.append(client.tasks.submit("support", arguments, user=order))
+            assert hold.reached.wait(WAIT_S)
+    shop.cluster.kill("w1")
+    shop.faults.clear()
+    start_all(shop.cluster)
+    assert {task.result(WAIT_S) for task in tasks} == {"Done."}
+    expected = {(framework, is_step): 1 if is_step else 2 for framework, is_step in orders}
+    assert {key: shop.refunds(order) for key, order in orders.items()} == expected

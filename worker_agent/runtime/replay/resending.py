@@ -1,0 +1,130 @@
+"""Wait in place for a model provider, where ending the attempt would repeat other work.
+
+A step starts again from its top. That is harmless if the step is the model call itself, so its task waits without a
+slot. But a whole agent or a graph's node may have run a tool before it called the model. There the *call* waits, and is
+sent again. If it may not wait, or gives up, its error is raised, and restarting the step uses an attempt; see
+`mark_restart`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from worker_agent.runtime.llm.errors import ModelOutage, describe_fault
+from worker_agent.runtime.replay.waits import Work
+from worker_agent.runtime.requests import AwaitProvider, EndProviderWait, Now, Runtime
+
+WAIT_S_MAX = 3_600.0
+DELAY_S_MIN = 1.0
+DELAY_S_MAX = 30.0
+"""Bounds of the delay between two tries. It grows with the length of the outage so far."""
+
+_log = logging.getLogger("task")
+_numbers = itertools.count()
+
+
+def _may_wait_in(work: Work) -> bool:
+    """Return whether a model call that is a part of this step waits in place."""
+    steps = work.chain()
+    return any(each.may_have_effects for each in steps) and all(each.waits_for_provider for each in steps)
+
+
+class ProviderWait:
+    """The waits of one model call inside `work`. Create it before the first try, and `close` it after the last.
+
+    Use `wait` and `close` on the attempt's loop.
+    """
+
+    def __init__(self, runtime: Runtime, work: Work, wait_s_max: float = WAIT_S_MAX) -> None:
+        self._runtime = runtime
+        self._work = work
+        self._wait_s_max = wait_s_max
+        self._number = next(_numbers)
+        self._tried_at_s = time.monotonic()
+        self._since_ms = 0
+        """When its first try failed, or 0."""
+
+    async def wait(self, outage: ModelOutage) -> bool:
+        """Return True when it is time to send the call again, or False if its error is to be raised.
+
+        Raises:
+            TaskCancelled: The attempt has ended.
+        """
+        if not _may_wait_in(self._work):
+            return False
+        now_ms = await self._runtime.call(Now())
+        is_first = not self._since_ms
+        self._since_ms = self._since_ms or now_ms
+        # The hour is counted for the step, or each of the client's own retries would wait for another.
+        self._work.outage_since_ms = self._work.outage_since_ms or now_ms
+        lasted_s = (now_ms - self._work.outage_since_ms) / 1000
+        delay_s = _delay_s(lasted_s, asked_s=outage.delay_s)
+        waited_s = (now_ms - self._since_ms) / 1000
+        if lasted_s + delay_s > WAIT_S_MAX or waited_s + delay_s > self._wait_s_max:
+            return False
+        fault = describe_fault(str(outage)) or "the model endpoint is unavailable"
+        if is_first:
+            _log.warning("a model call in step %r has met an outage: %s", self._work.name, fault)
+        failed_s = time.monotonic() - self._tried_at_s
+        self._extend_timeouts(failed_s=failed_s, delay_s=delay_s)
+        request = AwaitProvider(call=self._number, fault=fault, delay_s=delay_s, failed_s=failed_s)
+        may_resend = await self._runtime.call(request)
+        self._tried_at_s = time.monotonic()
+        return may_resend
+
+    def _extend_timeouts(self, *, failed_s: float, delay_s: float) -> None:
+        """Keep a failed try and the delay after it from counting towards the steps' own timeouts."""
+        now_s = asyncio.get_running_loop().time()
+        for step in self._work.chain():
+            start_s = max(now_s - failed_s, step.excused_until_s)  # Calls that wait side by side count once.
+            end_s = now_s + delay_s
+            if step.until_s and end_s > start_s:
+                step.until_s += end_s - start_s
+                step.excused_until_s = end_s
+
+    def note_answer(self) -> None:
+        """Note that the provider has answered, so that a later outage gets a new hour."""
+        self._work.outage_since_ms = 0
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether `wait` has been called. Otherwise there is no need to `close`."""
+        return bool(self._since_ms)
+
+    def close(self) -> None:
+        """Give up the attempt's place among those that wait. It does not suspend, so a cancelled call can do it too."""
+        if self.has_begun:
+            ending = asyncio.ensure_future(self._runtime.call(EndProviderWait(self._number)))
+            # If the attempt has ended, so has the wait.
+            ending.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
+async def call_patiently(
+    function: Callable[[], Awaitable[Any]], wait: ProviderWait, find_outage: Callable[[Exception], object]
+) -> Any:
+    """Return the result of a model step's function, and call it again while its provider refuses the request."""
+    try:
+        while True:
+            try:
+                result = await function()
+            except Exception as error:
+                outage = find_outage(error)
+                if not (isinstance(outage, ModelOutage) and outage.is_unanswered and await wait.wait(outage)):
+                    raise
+            else:
+                wait.note_answer()
+                return result
+    finally:
+        wait.close()
+
+
+def _delay_s(lasted_s: float, *, asked_s: float) -> float:
+    """Return the delay before the next try. It is random, so that the calls do not all return at once."""
+    spread_s = min(max(lasted_s, DELAY_S_MIN), DELAY_S_MAX) / 2
+    return max(asked_s, spread_s) + random.uniform(0, spread_s)
