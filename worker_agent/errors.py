@@ -61,6 +61,13 @@ class Outage(Exception):
         self.delay_s = delay_s
 
 
+class ProviderOutage(Outage):
+    """A model provider is unavailable. The replay knows it by this class, because it does not import runtime/llm."""
+
+    is_unanswered = False
+    """Whether it is certain that no part of a reply has arrived."""
+
+
 class StaleRead(PermanentError):
     """The handler wrote a key that has changed since it read it, and it cannot safely run again."""
 

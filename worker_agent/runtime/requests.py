@@ -372,7 +372,7 @@ class AwaitProvider(Request[bool]):
 
     call: int
     """Tells apart the attempt's calls that wait."""
-    fault: str
+    error: str
     delay_s: float
     failed_s: float
     """How long the failed try took. Like the delay, it does not count towards the task's timeout."""

@@ -20,7 +20,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.errors import Outage, PermanentError, RetryAfter
+from worker_agent.errors import PermanentError, ProviderOutage, RetryAfter
 
 DETAIL_CHARS_MAX = 600
 _FAULT = re.compile(
@@ -47,11 +47,8 @@ class ModelError(Exception):
     is_rate_limit = False
 
 
-class ModelOutage(ModelError, Outage):
+class ModelOutage(ModelError, ProviderOutage):
     """The provider cannot serve the call now."""
-
-    is_unanswered = False
-    """Whether it is certain that no part of a reply has arrived."""
 
 
 class StepOutage(ModelError, RetryAfter):

@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from worker_agent.runtime.llm.errors import ModelOutage, describe_fault
+from worker_agent.errors import ProviderOutage
 from worker_agent.runtime.replay.waits import Work
 from worker_agent.runtime.requests import AwaitProvider, EndProviderWait, Now, Runtime
 
@@ -50,7 +50,7 @@ class ProviderWait:
         self._since_ms = 0
         """When its first try failed, or 0."""
 
-    async def wait(self, outage: ModelOutage) -> bool:
+    async def wait(self, outage: ProviderOutage) -> bool:
         """Return True when it is time to send the call again, or False if its error is to be raised.
 
         Raises:
@@ -68,12 +68,11 @@ class ProviderWait:
         waited_s = (now_ms - self._since_ms) / 1000
         if lasted_s + delay_s > WAIT_S_MAX or waited_s + delay_s > self._wait_s_max:
             return False
-        fault = describe_fault(str(outage)) or "the model endpoint is unavailable"
         if is_first:
-            _log.warning("a model call in step %r has met an outage: %s", self._work.name, fault)
+            _log.warning("a model call in step %r has met an outage: %s", self._work.name, outage)
         failed_s = time.monotonic() - self._tried_at_s
         self._extend_timeouts(failed_s=failed_s, delay_s=delay_s)
-        request = AwaitProvider(call=self._number, fault=fault, delay_s=delay_s, failed_s=failed_s)
+        request = AwaitProvider(call=self._number, error=str(outage), delay_s=delay_s, failed_s=failed_s)
         may_resend = await self._runtime.call(request)
         self._tried_at_s = time.monotonic()
         return may_resend
@@ -115,7 +114,7 @@ async def call_patiently(
                 result = await function()
             except Exception as error:
                 outage = find_outage(error)
-                if not (isinstance(outage, ModelOutage) and outage.is_unanswered and await wait.wait(outage)):
+                if not (isinstance(outage, ProviderOutage) and outage.is_unanswered and await wait.wait(outage)):
                     raise
             else:
                 wait.note_answer()

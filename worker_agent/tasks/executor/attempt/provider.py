@@ -6,6 +6,7 @@ not need that provider. An attempt keeps its place from a call's first failure u
 
 from __future__ import annotations
 
+from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.runtime.requests import AwaitProvider
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
@@ -30,7 +31,8 @@ class ProviderWaits:
         if self._waiter.must_leave or not self._pool.admit_provider_wait(self._held):
             return False
         self._calls.add(request.call)
-        self._reporter.send_provider_fault(request.fault)
+        fault = describe_fault(request.error)  # The rest may quote a prompt, which operators must not see.
+        self._reporter.send_provider_fault(fault or "the model endpoint is unavailable")
         with self._limit.paused(refund_s=request.failed_s):
             return await self._waiter.pause(request.delay_s)
 

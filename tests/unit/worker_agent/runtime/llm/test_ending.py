@@ -53,7 +53,7 @@ def gemini(part: dict[str, Any], **fields: str) -> dict[str, Any]:
 TEXT = chat(content="Hi")
 GEMINI_CALL = {"functionCall": {"name": "refund", "args": {"cents": 12}}}
 
-WHOLE_STREAMS = {
+WHOLE_STREAMS: dict[str, list[Any]] = {
     "chat": [TEXT, chat("stop"), USAGE, DONE],
     "no done marker": [TEXT, chat("stop")],
     "no finish reason": [TEXT, DONE],
@@ -74,7 +74,7 @@ WHOLE_STREAMS = {
     "a prompt that gemini blocks": [{"promptFeedback": {"blockReason": "SAFETY"}}],
     "another API": [{"token": "Hi"}],
 }
-EARLY_STREAMS = {
+EARLY_STREAMS: dict[str, list[Any]] = {
     "nothing": [],
     "half an event": ['{"choices": [{"del'],
     "chat": [TEXT],
@@ -87,7 +87,7 @@ EARLY_STREAMS = {
     "responses, closed by a gateway": [*responses("completed")[:-1], DONE],
     "gemini": [gemini({"text": "Hi"})],
 }
-CUT_OFF_STREAMS = {
+CUT_OFF_STREAMS: dict[str, list[Any]] = {
     "chat": [chat_call(HALF, index=0), chat("length")],
     "before the arguments": [chat_call("", index=0), chat("length")],
     "between two calls": [chat_call(WHOLE, index=0), chat("length")],
