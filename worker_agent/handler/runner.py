@@ -32,6 +32,7 @@ from worker_agent.runtime.replay.branches import create_task
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import explain_replayed
 from worker_agent.runtime.replay.inbox import Inbox
+from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.requests import Changes, Invocation, Runtime
 from worker_agent.runtime.resources import Resources, SdkSettings
 from worker_agent.runtime.thread_context import carry_context
@@ -56,12 +57,12 @@ def describe_error(error: BaseException) -> str:
 class Runner:
     """Runs one app on the current event loop."""
 
-    def __init__(self, app: App, settings: SdkSettings, replay_type: type[Replay] = Replay) -> None:
+    def __init__(self, app: App, settings: SdkSettings, inspector: Inspector | None = None) -> None:
         meter_clients()
         carry_context()
         self._refuses_unattributed = settings.llm.refuse_unattributed
         self._app = app
-        self._replay_type = replay_type
+        self._inspector = inspector
         self._resources = Resources(settings)
         self._batchers = {
             name: TaskBatcher(each.function, each.batch_size, each.batch_wait_s, bool(each.context_parameter))
@@ -112,7 +113,7 @@ class Runner:
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         if loop.get_task_factory() is None:
             loop.set_task_factory(create_task)
-        replay = self._replay_type(runtime, invocation, find_outage)
+        replay = Replay(runtime, invocation, find_outage, self._inspector)
         meter = Meter(runtime, replay, self._resources, invocation.user)
         if invocation.name in self._plain_handlers:
             self._meters[task] = meter

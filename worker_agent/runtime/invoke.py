@@ -39,6 +39,12 @@ def _running() -> object:
         return threading.current_thread()
 
 
+def ignore_outcome(future: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging the error of a future that nobody awaits. Use it as a done callback."""
+    if not future.cancelled():
+        future.exception()
+
+
 async def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Await an async function, or run a plain one in a thread.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Literal, NoReturn, TypeVar
 
@@ -16,9 +16,9 @@ from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
-from worker_agent.runtime.replay.calls import acts_for_handler
 from worker_agent.runtime.replay.identity import CallIdentity, digest
-from worker_agent.runtime.replay.journal import Role
+from worker_agent.runtime.replay.records import FileChanges, Role
+from worker_agent.runtime.replay.scopes import acts_for_handler
 from worker_agent.runtime.requests import Append, Changes, JournalEntry, ReadKeys, ReadLog, ReadState
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType, encode
@@ -130,7 +130,13 @@ class Adapter:
             events: Events for the task's thread, if it has one; see `step`.
         """
         await self._replay.note(
-            topic, number, name, text, _encode(appends or {}), is_progress, events if self.ctx.thread else ()
+            topic,
+            number,
+            name=name,
+            text=text,
+            logs=_encode(appends or {}),
+            is_progress=is_progress,
+            events=events if self.ctx.thread else (),
         )
 
     async def notes(self, topic: str) -> list[str]:
@@ -156,18 +162,14 @@ class Adapter:
         """
         return self._replay.divide(name_part, kept_output)
 
-    @contextmanager
-    def covered(self) -> Iterator[None]:
+    def covered(self) -> AbstractContextManager[None]:
         """Exempt the block's steps from replay checks, because they react to an unfinished step's output."""
-        self._replay.covers += 1
-        try:
-            yield
-        finally:
-            self._replay.covers -= 1
+        return self._replay.covered()
 
     async def changed_files(self) -> list[Any]:
         """Return, as JSON for a note, what has changed in the open workspace since the last call or step."""
-        async with self._replay.files.step(changes := list[Any]()):
+        changes: list[FileChanges] = []
+        async with self._replay.files.step(changes):
             pass
         return [list(each) for each in changes]
 
@@ -178,7 +180,7 @@ class Adapter:
             changes: The items that `changed_files` has returned.
         """
         for each in changes:
-            await self._replay.files.replay(self.step_name, [each])
+            await self._replay.files.replay(self.step_name, [FileChanges(*each)])
 
     async def read(self, name: str, fetch: Callable[[], Awaitable[Any]]) -> Any:
         """Return JSON, and record it with the next write. Unlike a step, a deployment may add or remove it.

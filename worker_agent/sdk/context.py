@@ -51,8 +51,8 @@ from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest, identify
 from worker_agent.runtime.replay.inbox import Inbox, PendingMessage
-from worker_agent.runtime.replay.journal import PART
-from worker_agent.runtime.replay.waits import WaitEnd
+from worker_agent.runtime.replay.recorded_waits import WaitEnd
+from worker_agent.runtime.replay.records import PART
 from worker_agent.runtime.requests import (
     CacheInvalidate,
     CacheVersion,
@@ -423,7 +423,9 @@ class Context(_TaskInfo):
         if not all(isinstance(each, str) for each in asked.prompts.values()):
             raise InvalidRequest("the prompt of a wait must be a string")
         is_shown = self._invocation.user and any(admits(names, rules, name, USER) for name in names[:1])
-        return await self._replay.wait(label, until_ms, names, tasks, rules, asked if is_shown else None)
+        return await self._replay.wait(
+            label, until_ms, signals=names, children=tasks, senders=rules, approvals=asked if is_shown else None
+        )
 
     async def select(
         self,

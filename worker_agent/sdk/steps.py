@@ -21,7 +21,7 @@ from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.outages import classify
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import is_replayed, restore_failure, store_failure
-from worker_agent.runtime.replay.waits import Pending
+from worker_agent.runtime.replay.pending import Pending
 from worker_agent.runtime.requests import Now
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0

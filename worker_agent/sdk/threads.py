@@ -24,7 +24,7 @@ from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
-from worker_agent.runtime.replay.waits import WaitEnd
+from worker_agent.runtime.replay.recorded_waits import WaitEnd
 from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType

@@ -29,7 +29,7 @@ from coordinator.common.model.logs import POSITION_MAX
 from coordinator.features.threads.history import FAILED_CHARS_MAX
 from coordinator.features.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
-from worker_agent.runtime.replay.calls import step_hint
+from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends
 from worker_agent.sdk.context import Context
 

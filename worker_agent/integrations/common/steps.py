@@ -25,7 +25,7 @@ from worker_agent.errors import PermanentError, Throttled
 from worker_agent.integrations.common import snapshot
 from worker_agent.integrations.common.history import Json, TurnLog
 from worker_agent.integrations.common.transcript import ToolCallTracker
-from worker_agent.runtime.replay.calls import step_hint
+from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.steps import Step

@@ -38,8 +38,8 @@ from worker_agent.integrations.langgraph.storage import Stored, change, current_
 from worker_agent.integrations.langgraph.store import Store
 from worker_agent.integrations.langgraph.thread import Row
 from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call, with_thread_input
-from worker_agent.runtime.replay.calls import step_hint
 from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import block_on
 from worker_agent.sdk.context import Senders
 

@@ -32,8 +32,8 @@ from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, pack, unpack
 from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
-from worker_agent.runtime.replay.calls import step_hint
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
+from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Events
 
 current_run: ContextVar[GraphRun | None] = ContextVar("graph run", default=None)

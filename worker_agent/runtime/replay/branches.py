@@ -1,12 +1,20 @@
-"""Track the asyncio tasks and threads (*branches*) of one attempt, so that the attempt can stop them."""
+"""Track the asyncio tasks and threads (*branches*) of one attempt, so that the attempt can stop them.
+
+The invariant: every `ctx` call that can wait for long does so in `Branches.block`. So an attempt that is suspended or
+paused can *unwind* its handler at once, wherever it waits.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from worker_agent.runtime.invoke import current_caller
+
+T = TypeVar("T")
 
 started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
 """Collects the asyncio tasks that a handler starts. It is None in a step, where a client may start a shared one."""
@@ -15,10 +23,20 @@ started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_t
 def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     """Create an asyncio task, and add it to `started_tasks` unless it has a context of its own."""
     task = asyncio.Task(coroutine, loop=loop, **options)
-    if (tasks := started_tasks.get()) is not None and options.get("context") is None:
+    tasks = started_tasks.get()
+    if tasks is not None and options.get("context") is None:
         tasks.add(task)
         task.add_done_callback(tasks.discard)
     return task
+
+
+class _Blocked(msgspec.Struct):
+    """Who waits in a `ctx` call."""
+
+    task: object
+    """The asyncio task that runs the call."""
+    caller: object
+    """The asyncio task or thread on whose behalf it runs."""
 
 
 class Branches:
@@ -26,17 +44,18 @@ class Branches:
 
     def __init__(self) -> None:
         self.root: Any = asyncio.current_task()
+        """The handler's own asyncio task."""
         self.tasks: set[asyncio.Task[Any]] = set()
-        self._blocked: dict[asyncio.Future[Any], tuple[object, object]] = {}
-        """For each blocked `ctx` call: its asyncio task, and the task or thread on whose behalf it runs."""
+        """The unfinished asyncio tasks that the handler has started outside steps."""
+        self._blocked: dict[asyncio.Future[Any], _Blocked] = {}
         self._unwound_by: BaseException | None = None
         self._has_cancelled_root = False
 
-    async def block(self, future: asyncio.Future[Any]) -> Any:
+    async def block(self, future: asyncio.Future[T]) -> T:
         """Await a future in such a way that `unwind` or `release` can interrupt the wait."""
         if self._unwound_by:
             raise self._unwound_by
-        self._blocked[future] = asyncio.current_task(), current_caller()
+        self._blocked[future] = _Blocked(task=asyncio.current_task(), caller=current_caller())
         try:
             return await future
         finally:
@@ -46,15 +65,19 @@ class Branches:
         """Raise an error in the handler if it is blocked in `ctx`, and otherwise cancel it."""
         if self._unwound_by:
             return
-        self._unwound_by, self._has_cancelled_root = error, True
-        for future, (task, caller) in self._blocked.items():
+        self._unwound_by = error
+        has_reached_root = False
+        for future, blocked in self._blocked.items():
             # Raise the error in threads, which cannot be cancelled, and in the handler's own task, which should not
-            # mistake it for a cancellation.
-            if (task is not caller or task is self.root) and not future.done():
+            # mistake it for a cancellation. `release` cancels the other branches.
+            acts_for_another = blocked.task is not blocked.caller
+            if (acts_for_another or blocked.task is self.root) and not future.done():
                 future.set_exception(error)
-                self._has_cancelled_root &= caller is not self.root
+                if blocked.caller is self.root:
+                    has_reached_root = True
         self.release()
-        if self._has_cancelled_root:
+        if not has_reached_root:
+            self._has_cancelled_root = True
             self.root.cancel()
 
     def raise_if_unwound(self) -> None:
@@ -71,5 +94,6 @@ class Branches:
 
     def close(self) -> None:
         """Cancel the tasks that an unwound handler has left behind. Its next attempt starts them again."""
-        for task in self.tasks if self._unwound_by else ():
-            task.cancel()
+        if self._unwound_by:
+            for task in self.tasks:
+                task.cancel()

@@ -11,17 +11,25 @@ WRITE_BYTES_MAX = 6 << 20
 
 def add_write(changes: Changes, key: str, text: str | None) -> None:
     """Add a put or a deletion to uncommitted changes. Raises PayloadTooLarge if they would not fit one write."""
-    writes = changes.writes
-    size = changes.size_bytes + _size(key, text) - (_size(key, writes[key]) if key in writes else 0)
-    if size > WRITE_BYTES_MAX or len(writes) + (key not in writes) + len(changes.logs) > WRITE_KEYS_MAX:
+    size_bytes = changes.size_bytes + _size_bytes(key, text)
+    key_count = len(changes.writes) + len(changes.logs)
+    if key in changes.writes:
+        size_bytes -= _size_bytes(key, changes.writes[key])
+    else:
+        key_count += 1
+    if size_bytes > WRITE_BYTES_MAX or key_count > WRITE_KEYS_MAX:
         raise PayloadTooLarge(
             f"with state key {key!r}, the task changes more than {WRITE_KEYS_MAX} keys or {WRITE_BYTES_MAX} bytes; "
             "divide the work among several tasks"
         )
-    writes[key], changes.size_bytes = text, size
-    changes.frees_space |= text is None
+    changes.writes[key] = text
+    changes.size_bytes = size_bytes
+    if text is None:
+        changes.frees_space = True
 
 
-def _size(key: str, text: str | None) -> int:
-    size_bytes = len((text or "").encode())
-    return len(key.encode()) + (size_bytes if size_bytes <= ROW_INLINE_BYTES_MAX else REFERENCE_CHARS_MAX)
+def _size_bytes(key: str, text: str | None) -> int:
+    value_bytes = len((text or "").encode())
+    if value_bytes > ROW_INLINE_BYTES_MAX:
+        value_bytes = REFERENCE_CHARS_MAX  # It becomes a blob, and the write holds only its reference.
+    return len(key.encode()) + value_bytes

@@ -1,5 +1,7 @@
 """Record what steps change in an open workspace, so that a replay can make the same changes.
 
+The invariant: after a replayed step, the workspace has the changes that the step made when it ran.
+
 A step records the workspace's versions from before and after it, and a replay applies only the difference. The handler
 repeats its own writes, and a commit that another task made in between is kept. The changes of concurrent steps cannot
 be told apart, so a step records all changes since it began and since the previous step ended.
@@ -12,20 +14,10 @@ import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 from worker_agent.runtime.replay.identity import PATH_STAND_IN
-
-
-class FileChanges(NamedTuple):
-    """What a step has changed, as the root references of the workspace's versions before and after it."""
-
-    number: int
-    """The position of this change among all file changes of the task."""
-    origin: str
-    """The committed version that the attempt began with."""
-    befores: list[str]
-    after: str
+from worker_agent.runtime.replay.records import FileChanges
 
 
 class Recorder(Protocol):
@@ -48,10 +40,12 @@ class StepFiles:
         """The paths that the workspace has had in this attempt, as they appear in JSON."""
         self._fail = fail
         self._recorder: Recorder | None = None
-        self._running: dict[object, Recorder] = {}
+        self._running: list[Recorder] = []
+        """The workspace of each step that is running."""
         self._mark = ""
         """The version from which the next step to end records its changes."""
         self._number = 0
+        """That of the latest `FileChanges`."""
 
     @cached_property
     def _lock(self) -> asyncio.Lock:
@@ -66,7 +60,7 @@ class StepFiles:
     def recording(self, recorder: Recorder, path: str) -> Iterator[None]:
         """Record the steps that begin within the block."""
         self._recorder = recorder
-        self.paths.append(json.dumps(path)[1:-1])
+        self.paths.append(json.dumps(path).removeprefix('"').removesuffix('"'))
         try:
             yield
         finally:
@@ -75,13 +69,16 @@ class StepFiles:
     @asynccontextmanager
     async def step(self, recorded: list[FileChanges]) -> AsyncIterator[None]:
         """Run a step in the block, and add its changes, if any, to `recorded`, even if the step fails."""
-        if (recorder := self._recorder) is None:
+        recorder = self._recorder
+        if recorder is None:
             yield
             return
         async with self._lock:
-            if recorder not in self._running.values():
+            # While another step runs, a new snapshot would hide what that step has changed so far.
+            if recorder not in self._running:
                 self._mark = await self._snapshot(recorder)
-            before, self._running[key := object()] = self._mark, recorder
+            before = self._mark
+            self._running.append(recorder)
         try:
             yield
         except (Exception, asyncio.CancelledError):
@@ -91,12 +88,13 @@ class StepFiles:
         else:
             await self._record(recorder, before, recorded)
         finally:
-            del self._running[key]
+            self._running.remove(recorder)
 
-    async def replay(self, step: str, recorded: list[Any]) -> None:
-        """Repeat the changes of a step, as the journal has them."""
-        changes = FileChanges(*recorded[0]) if recorded else None
-        self._number = max(self._number, changes.number if changes else 0)
+    async def replay(self, step: str, recorded: list[FileChanges]) -> None:
+        """Repeat the changes that `step` has added to `recorded`, if any."""
+        changes = recorded[0] if recorded else None
+        if changes:
+            self._number = max(self._number, changes.number)
         if self._recorder:
             try:
                 await self._recorder.restore(step, changes)
@@ -109,12 +107,14 @@ class StepFiles:
 
     async def _record(self, recorder: Recorder, before: str, recorded: list[FileChanges]) -> None:
         async with self._lock:
-            if recorder is self._recorder:
-                after = await self._snapshot(recorder)
-                befores, self._mark = sorted({before, self._mark} - {after}), after
-                if befores:
-                    self._number += 1
-                    recorded.append(FileChanges(self._number, recorder.origin, befores, after))
+            if recorder is not self._recorder:
+                return  # The step has outlived its workspace.
+            after = await self._snapshot(recorder)
+            befores = sorted({before, self._mark} - {after})
+            self._mark = after
+            if befores:
+                self._number += 1
+                recorded.append(FileChanges(number=self._number, origin=recorder.origin, befores=befores, after=after))
 
     async def _snapshot(self, recorder: Recorder) -> str:
         try:

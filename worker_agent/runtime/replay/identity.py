@@ -1,4 +1,8 @@
-"""Decide which calls are the same call in another attempt."""
+"""Decide which calls are the same call in another attempt.
+
+The invariant: a digest depends only on a call's name, function and arguments, and never on the process or on the layout
+of the code. Digests are stored in paths, so changing how they are computed pauses every task that is under way.
+"""
 
 from __future__ import annotations
 
@@ -9,23 +13,24 @@ import json
 import linecache
 import re
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
 from coordinator.features.tasks.payloads import to_plain
-from worker_agent.runtime.replay.journal import Role
+from worker_agent.runtime.replay.records import Role
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
 _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
 """A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
-_SCALARS = (str, int, bool, NoneType)
+_LOCAL_MARK = "<"
+"""The qualified name of a lambda or a local function contains this, as in "handler.<locals>.send"."""
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 """Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
 
 current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default=())
+"""The paths that the workspace has had in the current attempt."""
 
 
 class CallIdentity(NamedTuple):
@@ -57,75 +62,114 @@ def without_paths(text: str) -> str:
 def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallIdentity:
     """Return the identity of a call of `ctx.step`."""
     while isinstance(function, partial):
-        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        args = (*function.args, *args)
+        kwargs = {**function.keywords, **kwargs}
         function = function.func
-    is_opaque, is_constant = _hides_inputs(function), True
-    if isinstance(function, FunctionType) and "<" in function.__qualname__:  # As in `lambda order=order: ...`.
-        args, kwargs = (*args, *(function.__defaults__ or ())), {**(function.__kwdefaults__ or {}), **kwargs}
+    if isinstance(function, FunctionType) and _LOCAL_MARK in function.__qualname__:
+        # Its defaults are inputs too, as in `lambda order=order: ...`.
+        args = (*args, *(function.__defaults__ or ()))
+        kwargs = {**(function.__kwdefaults__ or {}), **kwargs}
 
-    def hide(value: object) -> str:
-        nonlocal is_opaque
-        is_opaque = True
-        return _name(value)
+    inputs = _Inputs()
+    positional = list(map(inputs.describe, args))
+    keywords = {key: inputs.describe(value) for key, value in kwargs.items()}
+    module = getattr(function, "__module__", None) or ""
+    return CallIdentity(
+        name=name,
+        digest=digest([name, _name(function), positional, keywords]),
+        is_opaque=_hides_inputs(function) or inputs.is_opaque,
+        role="model" if _MODEL_MODULES.fullmatch(module) else "effect",
+        is_constant=inputs.is_constant,
+    )
 
-    def show(value: object) -> Any:
-        nonlocal is_constant
-        if (kind := type(value)) in _SCALARS and (kind is not int or value.bit_length() < 64):  # type: ignore[attr-defined]
+
+class _Inputs:
+    """Describes a call's arguments as JSON, and notes what `CallIdentity` has to say about them."""
+
+    is_opaque = False
+    is_constant = True
+
+    def describe(self, value: Any) -> Any:
+        """Return a value's type and content, or only its type if it has no form in JSON."""
+        kind = type(value)
+        if kind in (str, bool, NoneType) or (kind is int and value.bit_length() < 64):
             return kind.__name__, value
-        is_constant = False
+        self.is_constant = False
         try:
-            return type(value).__name__, to_plain(value, converts_keys=True, unknown=hide)
+            return kind.__name__, to_plain(value, converts_keys=True, unknown=self._describe_opaque)
         except (ValueError, TypeError, RecursionError):
-            return hide(value)
+            return self._describe_opaque(value)
 
-    inputs = [name, _name(function), [*map(show, args)], dict(zip(kwargs, map(show, kwargs.values()), strict=True))]
-    is_model = _MODEL_MODULES.fullmatch(getattr(function, "__module__", None) or "")
-    return CallIdentity(name, digest(inputs), is_opaque, "model" if is_model else "effect", is_constant)
-
-
-def _name(value: Any) -> str:
-    """Name a function or a value's type. A lambda or local function is told from its neighbours by its source."""
-    if not isinstance(value, FunctionType):
-        return str((value if inspect.isroutine(value) or isinstance(value, type) else type(value)).__name__)
-    inner = inspect.unwrap(value) if hasattr(value, "__wrapped__") else value
-    is_local = isinstance(inner, FunctionType) and "<" in inner.__qualname__
-    return value.__name__ + _source(inner.__code__, inner.__code__.co_filename) if is_local else value.__name__
-
-
-@lru_cache(4096)
-def _source(code: CodeType, path: str) -> str:
-    """Return a digest of a function's source without comments, docstring and layout, or "" if it has no file."""
-    linecache.checkcache(path)
-    nodes = _functions("".join(linecache.getlines(path))).get((code.co_name, code.co_firstlineno))
-    if not nodes:
-        return ""
-    places = [(line, column) for line, _, column, _ in code.co_positions() if line and column]
-
-    def fit(node: Any) -> tuple[int, int, int]:
-        """Tell lambdas on one line apart. Of nested ones that fit equally, the inner one begins later."""
-        start, end = (node.body.lineno, node.body.col_offset), (node.body.end_lineno, node.body.end_col_offset)
-        return sum(start <= each < end for each in places), *start
-
-    node = max(nodes, key=fit) if code.co_name == "<lambda>" else nodes[0]
-    body = node.body[bool(ast.get_docstring(node)) :] if isinstance(node.body, list) else [node.body]
-    return digest([ast.unparse(each) for each in (*node.args.defaults, *body)])
-
-
-@lru_cache(16)
-def _functions(text: str) -> dict[tuple[str, int], list[Any]]:
-    found: dict[tuple[str, int], list[Any]] = {}
-    with suppress(SyntaxError):
-        for node in ast.walk(ast.parse(text)):
-            if isinstance(node, ast.Lambda):
-                found.setdefault(("<lambda>", node.lineno), []).append(node)
-            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                found[node.name, min(each.lineno for each in (node, *node.decorator_list))] = [node]
-    return found
+    def _describe_opaque(self, value: object) -> str:
+        self.is_opaque = True
+        return _name(value)
 
 
 def _hides_inputs(function: Callable[..., Any]) -> bool:
+    """Return whether a callable may have inputs besides its arguments: a closure's variables, or a method's object."""
     if isinstance(function, FunctionType):
         return bool(function.__closure__ or function.__name__ == "<lambda>")
     if inspect.isbuiltin(function):
         return not isinstance(function.__self__, ModuleType | None)
     return not isinstance(function, type)
+
+
+def _name(value: Any) -> str:
+    """Name a function or a value's type. A lambda or local function is told from its neighbours by its source."""
+    if not isinstance(value, FunctionType):
+        has_name = inspect.isroutine(value) or isinstance(value, type)
+        return str(value.__name__ if has_name else type(value).__name__)
+    inner = inspect.unwrap(value) if hasattr(value, "__wrapped__") else value
+    if isinstance(inner, FunctionType) and _LOCAL_MARK in inner.__qualname__:
+        return value.__name__ + _source_digest(inner.__code__, inner.__code__.co_filename)
+    return value.__name__
+
+
+@lru_cache(4096)
+def _source_digest(code: CodeType, path: str) -> str:
+    """Return a digest of a function's source without comments, docstring and layout, or "" if it has no file.
+
+    `path` is part of the cache's key, because code objects of different files can be equal.
+    """
+    linecache.checkcache(path)
+    definitions = _definitions("".join(linecache.getlines(path)))
+    candidates = definitions.get((code.co_name, code.co_firstlineno))
+    if not candidates:
+        return ""
+    if code.co_name == "<lambda>":
+        node = _find_lambda(code, candidates)
+        body = [node.body]
+    else:
+        node = candidates[0]
+        body = node.body[1:] if ast.get_docstring(node) else node.body
+    return digest([ast.unparse(each) for each in (*node.args.defaults, *body)])
+
+
+def _find_lambda(code: CodeType, candidates: list[Any]) -> Any:
+    """Return, of the lambdas on one line, the one whose body covers most of the code's positions."""
+    positions = [(line, column) for line, _, column, _ in code.co_positions() if line and column]
+
+    def fit(node: Any) -> tuple[int, tuple[int, int]]:
+        start = (node.body.lineno, node.body.col_offset)
+        end = (node.body.end_lineno, node.body.end_col_offset)
+        covered = sum(start <= each < end for each in positions)
+        return covered, start  # Of nested lambdas that fit equally, the inner one begins later.
+
+    return max(candidates, key=fit)
+
+
+@lru_cache(16)
+def _definitions(source: str) -> dict[tuple[str, int], list[Any]]:
+    """Return the syntax trees of a file's functions and lambdas, by their `co_name` and `co_firstlineno`."""
+    try:
+        tree = ast.parse(source)
+    except SyntaxError:
+        return {}
+    found: dict[tuple[str, int], list[Any]] = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Lambda):
+            found.setdefault(("<lambda>", node.lineno), []).append(node)
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            first_line = min(each.lineno for each in (node, *node.decorator_list))
+            found[node.name, first_line] = [node]
+    return found

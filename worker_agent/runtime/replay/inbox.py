@@ -1,5 +1,8 @@
 """Messages that arrive during a turn: `ctx.take_pending`, and stopping for `on_busy="interrupt"`.
 
+The invariant: a message leaves the line only with the commit of an attempt that has seen it, and an interruption never
+makes an effect happen twice.
+
 A *take* is one call of `ctx.take_pending`, recorded as a step whose result is the messages. Their ids go into
 `Changes`, so only those that the committing attempt has seen stay taken. A replay reserves them again first, because
 they return to the queue when the task becomes a dead letter. When an interruption restarts the task, the last recorded
@@ -16,22 +19,24 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple, TypedDict
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.model import TAKEN_MAX
-from worker_agent.runtime.invoke import invoke
+from worker_agent.runtime.invoke import ignore_outcome, invoke
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
-from worker_agent.runtime.replay.journal import CallRecord
 from worker_agent.runtime.replay.order import settle
+from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
 STEP_NAME = "ctx.take_pending"
 POLL_S = 0.02
+KNOWN_IDS_MAX = 500
+"""A take names this many messages that it must not get again. Older ones are committed, and have left the line."""
 
 Function = Callable[[], Any]
 
@@ -45,6 +50,21 @@ class PendingMessage:
     id: str
     arguments: dict[str, Any]
     """As its handler would have got them: validated, converted, and with defaults."""
+
+
+class _Take(TypedDict):
+    """The result of a take, as the journal has it."""
+
+    messages: dict[str, str]
+    """The stored arguments of each message, by its id."""
+    restarts: int
+    """The `Invocation.restarts` of the attempt that made it."""
+
+
+class _Interruption(NamedTuple):
+    message_id: str
+    may_take: bool
+    """Whether a restarted turn could take the message."""
 
 
 class Inbox:
@@ -75,7 +95,8 @@ class Inbox:
         self._may_restart = True
         """Whether no step has had an effect since the last take. A restart with another message could repeat one."""
         self._has_graph = False
-        self._interruption: tuple[str, bool] | None = None
+        self._interruption: _Interruption | None = None
+        """The interruption that waits for a safe moment."""
         self._watcher: asyncio.Task[None] | None = None
         self._stopping: asyncio.Future[None] | None = None
 
@@ -88,55 +109,66 @@ class Inbox:
         if not self.is_serial:
             raise InvalidRequest(f"task {self._invocation.name!r} has no line to take from; declare it serial=True")
         self._replay.refuse_in_step("calls ctx.take_pending", "call it outside")
-        self._holds.add(hold := object())
+        identity = CallIdentity(
+            name=f"{STEP_NAME} {name}".strip(), digest=digest([STEP_NAME, name]), is_opaque=True, role="bookkeeping"
+        )
+        hold = object()
+        self._holds.add(hold)
         try:
             async with self._taking:
-                return await self._take(
-                    CallIdentity(f"{STEP_NAME} {name}".strip(), digest([STEP_NAME, name]), True, "bookkeeping")
-                )
+                return await self._take(identity)
         finally:
             self._holds.discard(hold)
 
     async def _take(self, identity: CallIdentity) -> list[PendingMessage]:
-        replay, restarts = self._replay, self._invocation.restarts
-        room = TAKEN_MAX - len(replay.changes.taken)
-        revised: dict[str, Any] | None = None
+        room = TAKEN_MAX - len(self._replay.changes.taken)
+        renewed = await self._renew_recorded(identity, room)
 
-        async def reserve(recorded_ids: list[str], count: int) -> dict[str, Any]:
-            # Another branch may not have replayed its take yet.
-            texts = [await replay.loaded(each) for each in self._unmatched_takes()]
-            recorded = (key for each in texts for key in json.loads(each)["messages"])
-            known_ids = [*self.known_ids, *(key for key in recorded if key not in recorded_ids)]
-            # Older ids have been committed, so they have left the line.
-            found = await replay.request(TakePending(recorded_ids, max(0, count), known_ids[-500:]))
-            return {"messages": dict(found), "restarts": restarts}
+        async def fetch() -> _Take:
+            return renewed or await self._reserve(recorded_ids=[], new_count=room)
 
-        async def fetch() -> dict[str, Any]:
-            return revised or await reserve([], room)
-
-        # Reserve recorded messages again, unless a later commit point has already made them this task's.
-        if (entry := replay.peek(identity)) and not replay.is_behind:
-            recorded = json.loads(await replay.loaded(entry))
-            ids = list(recorded["messages"])
-            is_reopened = recorded["restarts"] < restarts and self._unmatched_takes() == [entry]
-            if ids or is_reopened:
-                revised = await reserve(ids[:room], room - len(ids) if is_reopened else 0)
-                if is_reopened or set(revised["messages"]) != set(ids):
-                    replay.reopen(entry)
-        messages = (await replay.step(identity, fetch, ResultType()))["messages"]
+        take: _Take = await self._replay.step(identity, fetch, ResultType())
         taken = []
-        for message_id, stored in messages.items():
-            arguments = replay.admit(await load_value(TaskBlobs(self._runtime), stored))
+        for message_id, stored in take["messages"].items():
+            arguments = self._replay.admit(await load_value(TaskBlobs(self._runtime), stored))
             with suppress(InvalidArguments):  # It returns to the queue and fails there, without harm to this turn.
                 taken.append(PendingMessage(message_id, await self._decode(arguments, self._invocation.user)))
-        self.known_ids += messages
+        self.known_ids += take["messages"]
         self._may_restart = True
-        replay.changes.taken += [each.id for each in taken]
-        self._taken_at = replay.commits_passed
+        self._replay.changes.taken += [each.id for each in taken]
+        self._taken_at = self._replay.commits.passed
         return taken
 
+    async def _renew_recorded(self, identity: CallIdentity, room: int) -> _Take | None:
+        """Reserve the messages of a recorded take again. If they differ now, drop its entry and return the new take."""
+        entry = self._replay.peek(identity)
+        if entry is None or self._replay.is_behind:  # A later commit point has made the messages this task's.
+            return None
+        recorded: _Take = json.loads(await self._replay.loaded(entry))
+        recorded_ids = list(recorded["messages"])
+        # The turn was restarted so that its last take could get a newer message.
+        takes_more = recorded["restarts"] < self._invocation.restarts and self._unmatched_takes() == [entry]
+        if not recorded_ids and not takes_more:
+            return None
+        new_count = room - len(recorded_ids) if takes_more else 0
+        renewed = await self._reserve(recorded_ids=recorded_ids[:room], new_count=new_count)
+        if takes_more or set(renewed["messages"]) != set(recorded_ids):
+            self._replay.reopen(entry)
+        return renewed
+
+    async def _reserve(self, *, recorded_ids: list[str], new_count: int) -> _Take:
+        """Reserve those of the recorded messages that are still queued, and up to `new_count` others."""
+        # Another branch may not have replayed its take yet. Its messages are not new.
+        others = []
+        for entry in self._unmatched_takes():
+            other: _Take = json.loads(await self._replay.loaded(entry))
+            others += [each for each in other["messages"] if each not in recorded_ids]
+        known_ids = [*self.known_ids, *others][-KNOWN_IDS_MAX:]
+        found = await self._replay.request(TakePending(recorded_ids, max(0, new_count), known_ids))
+        return _Take(messages=dict(found), restarts=self._invocation.restarts)
+
     def _unmatched_takes(self) -> list[CallRecord]:
-        return [each for each in self._replay.unmatched_steps() if each.name.startswith(STEP_NAME)]
+        return [each for each in self._replay.journal.unmatched_steps() if each.name.startswith(STEP_NAME)]
 
     @asynccontextmanager
     async def step(self, has_effect: bool = True) -> AsyncIterator[Callable[[Function], Awaitable[Any]]]:
@@ -147,25 +179,28 @@ class Inbox:
         """
         hold = object()
 
-        async def unheld(result: Awaitable[Any]) -> Any:
+        async def await_without_hold(result: Awaitable[Any]) -> Any:
             self._holds.discard(hold)
             return await result
 
-        async def run(function: Function) -> Any:
-            def call() -> Any:
-                return unheld(result) if inspect.isawaitable(result := function()) else result
+        def call_in_thread(function: Function) -> Any:
+            result = function()
+            # A lambda may only return a coroutine, which then runs on the loop and can be stopped.
+            return await_without_hold(result) if inspect.isawaitable(result) else result
 
+        async def run(function: Function) -> Any:
             if inspect.iscoroutinefunction(function):
                 value = await invoke(function)
             else:
                 self._holds.add(hold)
-                value = await invoke(call)
-            self._holds.add(hold)
+                value = await invoke(call_in_thread, function)
+            self._holds.add(hold)  # Until the result is recorded.
             return value
 
         try:
             yield run
-            self._may_restart &= not has_effect
+            if has_effect:
+                self._may_restart = False
         finally:
             self._holds.discard(hold)
 
@@ -173,7 +208,8 @@ class Inbox:
     async def uninterrupted(self) -> AsyncIterator[None]:
         """Make an interruption wait for the end of the block."""
         await self._stop_if_due()
-        self._holds.add(hold := object())
+        hold = object()
+        self._holds.add(hold)
         try:
             yield
         finally:
@@ -190,29 +226,41 @@ class Inbox:
 
     def interrupt(self, message_id: str, may_take: bool) -> None:
         """Stop the attempt for a newer message as soon as that is safe, unless it takes the message first."""
-        self._interruption, self._replay.before_action = (message_id, may_take), self._stop_if_due
-        self._watcher = self._watcher or asyncio.create_task(self._watch())
+        self._interruption = _Interruption(message_id, may_take)
+        self._replay.call_before_actions(self._stop_if_due)
+        if self._watcher is None:
+            self._watcher = asyncio.create_task(self._watch())
 
     async def _watch(self) -> None:
         """Poll for a safe moment to stop the handler. Between two `ctx` calls, it may still take the message."""
-        replay, order = self._replay, self._replay.order
-        while self._interruption and not replay.is_closed:
-            returned = order.returned
+        order = self._replay.order
+        while self._interruption and not self._replay.is_closed:
+            returned_before = order.returned
             await settle()
-            if replay.waits.is_occupied or not (self.is_starting or order.open_calls or returned != order.returned):
+            is_making_calls = self.is_starting or order.open_calls > 0 or order.returned != returned_before
+            if self._replay.waits.is_occupied or not is_making_calls:
                 await self._stop_if_due()
             await asyncio.sleep(POLL_S)
         self._watcher = None
 
     async def _stop_if_due(self) -> None:
-        if self._interruption and not self._holds and not self._replay.order.is_replaying:
-            (message_id, may_take), self._interruption = self._interruption, None
-            if self._has_graph:
-                _log.warning("message %s waits for this turn, because a graph cannot be interrupted", message_id)
-            elif message_id not in self.known_ids:
-                may_restart = self._taken_at == self._replay.commits_passed and may_take and self._may_restart
-                self._stopping = asyncio.ensure_future(self._runtime.call(StopForMessage(message_id, not may_restart)))
-                # The attempt's end also fails this call.
-                self._stopping.add_done_callback(lambda call: call.cancelled() or call.exception())
+        """Act on an interruption if that is safe now. Once the attempt is stopping, wait for its end."""
+        interruption = self._interruption
+        if interruption and not self._holds and not self._replay.order.is_replaying:
+            self._interruption = None
+            self._stop_for(interruption)
         if self._stopping:
             await asyncio.wait([self._stopping])
+
+    def _stop_for(self, interruption: _Interruption) -> None:
+        message_id = interruption.message_id
+        if self._has_graph:
+            _log.warning("message %s waits for this turn, because a graph cannot be interrupted", message_id)
+            return
+        if message_id in self.known_ids:
+            return  # The turn has taken it meanwhile.
+        # A restart gives the message to the last take, which is possible only until the next commit point.
+        has_open_take = self._taken_at == self._replay.commits.passed
+        may_restart = has_open_take and interruption.may_take and self._may_restart
+        self._stopping = asyncio.ensure_future(self._runtime.call(StopForMessage(message_id, not may_restart)))
+        self._stopping.add_done_callback(ignore_outcome)  # The attempt's end also fails this call.

@@ -1,4 +1,4 @@
-"""Record the replies that an attempt got but did not journal, for `clusterctl run --replay`. No I/O.
+"""Record the replies that an attempt got but did not journal, for `clusterctl run --replay`. Pure.
 
 The executor keeps them in memory. If the attempt fails, they become one entry of its line log, which no retry reads.
 That entry is written with the traceback, and is deleted with the rest of the journal.
@@ -50,7 +50,9 @@ class InputRecorder:
     def observe(self, request: object, answer: object) -> None:
         """Record a served request and its reply, if `--replay` needs them."""
         if isinstance(request, ReadLog) and request.is_fresh and answer:
-            self._log_ends[request.key] = int(str(answer).split(",", 2)[1])
+            # The answer is [first, end, start, entries] as JSON. Parsing it all would block the worker's loop.
+            _first, end, _rest = str(answer).split(",", 2)
+            self._log_ends[request.key] = int(end)
         elif isinstance(request, Append):
             for key in request.logs.keys() & self._log_ends:
                 self._log_ends[key] += len(request.logs[key])
@@ -59,13 +61,15 @@ class InputRecorder:
             if self._chars <= INPUT_BYTES_MAX:
                 self._answers.append((question(request), answer))
         elif isinstance(request, Commit):  # The journal has the answers so far.
-            self._answers, self._chars = [], 0
+            self._answers = []
+            self._chars = 0
 
     def encode(self) -> str:
         """Return one line of JSON per answer, within `INPUT_BYTES_MAX`."""
         ends = [(("end", key), end) for key, end in self._log_ends.items()]
         text = "".join(f"{json.dumps(each)}\n" for each in (*ends, *self._answers))
-        return text[: text.rfind("\n", 0, INPUT_BYTES_MAX) + 1]
+        last_newline = text.rfind("\n", 0, INPUT_BYTES_MAX)
+        return text[: last_newline + 1]
 
 
 def decode_inputs(text: str) -> dict[tuple[Any, ...], deque[Any]]:

@@ -1,5 +1,7 @@
 """Return calls to the handler one at a time, so that a replay can repeat what concurrent branches have observed.
 
+The invariant has three parts:
+
 1. A call returns after all that were recorded before it, and `ITERATIONS` event-loop iterations after the last of them.
 2. In a replay, it also waits until the handler has matched every call that had begun by then. Otherwise the winner of a
    race could cancel a branch before that branch has reached its call.
@@ -15,8 +17,10 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
+import msgspec
+
 from worker_agent.runtime.replay.branches import Branches
-from worker_agent.runtime.replay.journal import CallRecord
+from worker_agent.runtime.replay.records import CallRecord
 
 ITERATIONS = 16
 """Enough for a result to pass through a few levels of `gather`, `wait` or queues."""
@@ -28,39 +32,72 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
+class _Place(msgspec.Struct):
+    """A call's place in the queue."""
+
+    is_ready: bool
+    """Whether it may pass when its turn comes: its caller has arrived, or has been cancelled, or none is needed."""
+    turn: asyncio.Future[None] | None = None
+    """What its caller awaits."""
+
+
 class Order:
-    """The ordered calls of one attempt that have not returned yet."""
+    """The ordered calls of one attempt that have not returned yet.
+
+    Args:
+        branches: Can interrupt the calls that wait here.
+        patience_s: How long a replay may be blocked before it counts as stuck.
+        linger: If given, it is awaited after `patience_s`, to wait longer still.
+        on_commit: Gets each replayed commit point in its turn.
+        on_stuck: Gets the entry that the handler does not match, and what it does instead.
+    """
 
     def __init__(
-        self, branches: Branches, on_commit: Callable[[CallRecord], None], on_stuck: Callable[[CallRecord, str], None]
+        self,
+        branches: Branches,
+        *,
+        patience_s: float,
+        linger: Callable[[], Awaitable[None]] | None,
+        on_commit: Callable[[CallRecord], None],
+        on_stuck: Callable[[CallRecord, str], None],
     ) -> None:
-        """`on_commit` gets each replayed commit point. `on_stuck` gets an unmatched entry, and what ran instead."""
         self.returned = 0
         """The number of the last call that has returned."""
         self.open_calls = 0
-        self.patience_s = 0.0
-        self.linger: Callable[[], Awaitable[None]] | None = None
-        """Awaited once `patience_s` has passed, to wait longer before the replay counts as stuck."""
+        """The number of calls that have begun and not returned, whether they are ordered or not."""
         self._branches = branches
+        self._patience_s = patience_s
+        self._linger = linger
         self._on_commit = on_commit
         self._on_stuck = on_stuck
         self._loop = asyncio.get_running_loop()
-        self._queue: OrderedDict[CallRecord, asyncio.Future[None] | bool] = OrderedDict()
-        """The calls in the order of their return. The value is a future while the caller waits to return. Otherwise
-        it is True if no caller is needed, and False if the caller has not arrived yet."""
+        self._queue: OrderedDict[CallRecord, _Place] = OrderedDict()
+        """The calls in the order of their return."""
         self._unmatched: OrderedDict[CallRecord, None] = OrderedDict()
         """The entries that the handler has not matched, in the order in which their calls began."""
         self._last_loaded = 0
+        """The number of the last entry of the earlier attempts."""
         self._new_calls: dict[asyncio.Future[None], str] = {}
-        self._waiting = 0
+        """The calls that wait for the end of the replay, each with its description."""
+        self._queued_callers = 0
+        """The number of callers that wait for their turn."""
         self._iterations_left = 0
+        """Until the next call may return."""
         self._timer: asyncio.TimerHandle | asyncio.Future[None] | None = None
 
     def load(self, records: Iterable[CallRecord], last_number: int) -> None:
-        """Queue the entries of earlier attempts. The commit point of a wait needs no match, as it follows its start."""
-        self._queue.update((each, each.kind == "commit" and not each.name) for each in records if each.is_ordered)
-        unmatched = (each for each, may_pass in self._queue.items() if not may_pass)
-        self._unmatched.update(dict.fromkeys(sorted(unmatched, key=lambda each: each.began)))
+        """Queue the entries of earlier attempts."""
+        to_match = []
+        for record in records:
+            if not record.is_ordered:
+                continue
+            # No call of the handler's corresponds to the commit point of a wait. It just follows the wait's start.
+            needs_match = not record.is_commit_of_wait
+            self._queue[record] = _Place(is_ready=not needs_match)
+            if needs_match:
+                to_match.append(record)
+        to_match.sort(key=lambda each: each.began_after)
+        self._unmatched = OrderedDict.fromkeys(to_match)
         self._last_loaded = last_number
         self._advance()
 
@@ -77,7 +114,7 @@ class Order:
     def add(self, record: CallRecord) -> None:
         """Queue a call that has just ended. If it is ordered, call `wait_in_order` next."""
         if record.is_ordered:
-            self._queue[record] = False
+            self._queue[record] = _Place(is_ready=False)
         elif not self.is_replaying:
             self.returned = record.number
 
@@ -96,71 +133,80 @@ class Order:
             if prepare:
                 await prepare
             if record not in self._queue:
-                return
-            if len(self._queue) == 1 and not self._iterations_left and record.number > self._last_loaded:
-                self._pass(record)
-                return
-            future = self._queue[record] = self._loop.create_future()
-            self._waiting += 1
-            # The original call took at least this long, so let the other branches run first.
-            if record.number <= self._last_loaded:
-                self._settle()
-            try:
-                self._advance()
-                await self._branches.block(future)
-            finally:
-                self._waiting -= 1
+                return  # It is not ordered.
+            is_new = record.number > self._last_loaded
+            if is_new and len(self._queue) == 1 and not self._iterations_left:
+                self._pass(record)  # The common case: there is nothing to wait for.
+            else:
+                await self._wait_for_turn(record)
         finally:
-            if record in self._queue:  # Its caller was cancelled.
-                self._queue[record] = True
+            if record in self._queue:
+                # Its caller was cancelled, or `prepare` failed. The calls behind it must not wait for it.
+                self._queue[record] = _Place(is_ready=True)
                 self._advance()
+
+    async def _wait_for_turn(self, record: CallRecord) -> None:
+        turn = self._loop.create_future()
+        self._queue[record] = _Place(is_ready=True, turn=turn)
+        self._queued_callers += 1
+        if record.number <= self._last_loaded:
+            self._start_delay()  # The original call took at least this long, so let the other branches run first.
+        try:
+            self._advance()
+            await self._branches.block(turn)
+        finally:
+            self._queued_callers -= 1
 
     async def catch_up(self, action: str) -> None:
         """Wait until the replay is over. `action` says what the handler does, as in "calls step 'send'"."""
-        if self.is_replaying or self._new_calls:
-            self._new_calls[future := self._loop.create_future()] = action
-            try:
-                self._advance()
-                await self._branches.block(future)
-            finally:
-                del self._new_calls[future]
+        # Just after a replay, the calls that have waited for its end go first.
+        if not self.is_replaying and not self._new_calls:
+            return
+        end_of_replay = self._loop.create_future()
+        self._new_calls[end_of_replay] = action
+        try:
+            self._advance()
+            await self._branches.block(end_of_replay)
+        finally:
+            del self._new_calls[end_of_replay]
 
-    def allow(self, duration_s: float) -> None:
-        """Extend `patience_s`, the time for which a replay may be blocked before it counts as stuck."""
-        self.patience_s += duration_s
-        self.close()
+    # Letting the next call return
 
     def _advance(self) -> None:
+        """Let the first call in the queue return if it may. After the replay, let the new calls go on."""
         if self._iterations_left:
-            return
+            return  # `_count_iteration` calls this again.
         if self._queue:
-            head, state = next(iter(self._queue.items()))
-            if self._unmatched and (missing := next(iter(self._unmatched))).began < head.number:
-                if not self._timer and (self._waiting or self._new_calls):
-                    self._timer = self._loop.call_later(self.patience_s, self._expire, missing)
+            first, place = next(iter(self._queue.items()))
+            missing = next(iter(self._unmatched), None)
+            if missing and missing.began_after < first.number:
+                # Originally, that call had begun before this one returned.
+                self._start_timer(missing)
                 return
-            if state is not False:
-                self._pass(head)
-                if state is not True and not state.done():
-                    state.set_result(None)
+            if place.is_ready:
+                self._pass(first)
+                if place.turn and not place.turn.done():
+                    place.turn.set_result(None)
                 return
         if not self.is_replaying:
             self.returned = max(self.returned, self._last_loaded)
-            for future in self._new_calls:
-                if not future.done():
-                    future.set_result(None)
+            for end_of_replay in self._new_calls:
+                if not end_of_replay.done():
+                    end_of_replay.set_result(None)
 
     def _pass(self, record: CallRecord) -> None:
         del self._queue[record]
         self.returned = max(self.returned, record.number)
-        self.close()
-        if (is_replayed := record.number <= self._last_loaded) and record.kind == "commit":
+        self.stop_timer()
+        is_replayed = record.number <= self._last_loaded
+        if is_replayed and record.kind == "commit":
             self._on_commit(record)
         # A single new call cannot overtake another, so it needs no delay.
         if is_replayed or self._queue or self.open_calls > 1:
-            self._settle()
+            self._start_delay()
 
-    def _settle(self) -> None:
+    def _start_delay(self) -> None:
+        """Let no call return for the next `ITERATIONS` iterations."""
         if not self._iterations_left:
             self._loop.call_soon(self._count_iteration)
         self._iterations_left = ITERATIONS
@@ -172,30 +218,47 @@ class Order:
         else:
             self._advance()
 
-    def _expire(self, missing: CallRecord, has_lingered: bool = False) -> None:
-        self._timer = None
-        if missing not in self._unmatched or not (self._waiting or self._new_calls):
-            self._advance()
-        elif has_lingered or not self.linger:
-            self._on_stuck(missing, self.difference())
-        else:
-            self._timer = asyncio.ensure_future(self.linger())
-            self._timer.add_done_callback(partial(self._end_lingering, missing))
+    # Detecting a replay that is stuck
 
-    def _end_lingering(self, missing: CallRecord, lingering: asyncio.Future[None]) -> None:
-        if not lingering.cancelled() and not lingering.exception() and lingering is self._timer:
-            self._expire(missing, has_lingered=True)
+    @property
+    def _is_blocking_handler(self) -> bool:
+        """Whether any call waits here. If none does, the handler is busy with something else, and is not stuck."""
+        return bool(self._queued_callers or self._new_calls)
+
+    def first_missing(self) -> CallRecord | None:
+        """Return the entry that blocked calls are waiting for, if any."""
+        return next(iter(self._unmatched), None) if self._is_blocking_handler else None
 
     def difference(self) -> str:
         """Say what the handler does instead of matching the next entry."""
         return next(iter(self._new_calls.values()), "goes on to a later call")
 
-    def first_missing(self) -> CallRecord | None:
-        """Return the entry that blocked calls are waiting for, if any."""
-        return next(iter(self._unmatched), None) if self._waiting or self._new_calls else None
+    def extend_patience(self, duration_s: float) -> None:
+        """Add to the time for which a replay may be blocked, and count that time anew."""
+        self._patience_s += duration_s
+        self.stop_timer()
 
-    def close(self) -> None:
-        """Stop the timer."""
+    def stop_timer(self) -> None:
+        """Stop counting the time for which the replay is blocked."""
         if self._timer:
             self._timer.cancel()
             self._timer = None
+
+    def _start_timer(self, missing: CallRecord) -> None:
+        if not self._timer and self._is_blocking_handler:
+            self._timer = self._loop.call_later(self._patience_s, self._expire, missing)
+
+    def _expire(self, missing: CallRecord, has_lingered: bool = False) -> None:
+        self._timer = None
+        if missing not in self._unmatched or not self._is_blocking_handler:
+            self._advance()  # The handler has moved on. This starts the timer again if another entry is missing.
+        elif self._linger and not has_lingered:
+            self._timer = asyncio.ensure_future(self._linger())
+            self._timer.add_done_callback(partial(self._end_lingering, missing))
+        else:
+            self._on_stuck(missing, self.difference())
+
+    def _end_lingering(self, missing: CallRecord, lingering: asyncio.Future[None]) -> None:
+        has_succeeded = not lingering.cancelled() and not lingering.exception()
+        if has_succeeded and lingering is self._timer:
+            self._expire(missing, has_lingered=True)

@@ -1,20 +1,25 @@
-"""Decide which output to append and to retract, so that all attempts of a task produce one sequence. No I/O.
+"""Decide which output to append and to retract. Pure.
 
-An output entry's key is the path of the step that emitted it, or "" outside steps. A completed step lists its outputs.
-If one of them has to move behind newer output, it is retracted and copied. The key of a copy is "=" and the index of
-the original.
+The invariant: once the handler has returned, the output that is not retracted is what one uninterrupted attempt could
+have emitted. A value that an earlier attempt has emitted at the right place is not sent again.
+
+Values and retractions share one numbering, from 1. A value's key is the path of the step that emitted it, or "" outside
+steps. A completed step lists its values. If one of them has to move behind newer output, it is retracted and copied.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from worker_agent.runtime.requests import JournalEntry
 
 RETRACTION_INDEXES_MAX = 50_000
+"""In one entry."""
+_COPY_PREFIX = "="
+"""The key of a copy is this, followed by the index of the original."""
 
 
 @dataclass
@@ -34,15 +39,19 @@ class Output:
         self.last: deque[str] = deque(maxlen=64)
         """The latest values that this attempt has emitted or reproduced."""
         self._count = 0
+        """The index of the last value or retraction."""
         self._newest = 0
         """The index of the last value that this attempt appended."""
         self._values: dict[int, str] = {}
         """The values of earlier attempts, including retracted ones."""
         self._copies: dict[int, int] = {}
+        """The index of the latest copy of a value, by the index of its original."""
         self._unmatched: set[int] = set()
         """The indexes of earlier attempts' values that are neither retracted nor reproduced by this attempt yet."""
         self._by_step: defaultdict[str, list[int]] = defaultdict(list)
+        """The indexes of earlier attempts' values, by the path of their step."""
         self._outside_steps: defaultdict[str, deque[int]] = defaultdict(deque)
+        """The indexes of the values that earlier attempts have emitted outside steps, by value."""
 
     def load(self, entry: JournalEntry) -> None:
         """Load the next output or retraction entry of the earlier attempts."""
@@ -52,8 +61,9 @@ class Output:
             return
         self._values[self._count] = entry.value
         self._unmatched.add(self._count)
-        if entry.key.startswith("="):
-            self._copies[int(entry.key[1:])] = self._count
+        if entry.key.startswith(_COPY_PREFIX):
+            original = int(entry.key.removeprefix(_COPY_PREFIX))
+            self._copies[original] = self._count
         elif entry.key:
             self._by_step[entry.key].append(self._count)
         else:
@@ -62,15 +72,17 @@ class Output:
     def emit(self, position: Position, step: str, value: str) -> int:
         """Emit a value, unless an earlier attempt did so at this point. Return its index."""
         self.last.append(value)
+        # A step that runs again starts its output anew, so only a value outside steps can be there already.
         candidates = None if step else self._outside_steps.get(value)
         while candidates:
-            if self._can_match(position, index := candidates.popleft()):
+            index = candidates.popleft()
+            if self._can_match(position, index):
                 self._match(position, [index])
                 return index
             self._retract([index])
         return self._append(position, step, value)
 
-    def replay_step(self, position: Position, originals: list[int]) -> None:
+    def replay_step(self, position: Position, originals: Sequence[int]) -> None:
         """Keep the output of a completed step, or restore it if it is retracted or out of order."""
         self.last.extend(self._values.get(each, "") for each in originals)
         indexes = [self._copies.get(each, each) for each in originals]
@@ -79,7 +91,7 @@ class Output:
             return
         self._retract(indexes)
         for original in originals:
-            self._append(position, f"={original}", self._values[original])
+            self._append(position, f"{_COPY_PREFIX}{original}", self._values[original])
 
     def restart_step(self, step: str) -> None:
         """Retract what a step emitted before it was interrupted."""
@@ -96,7 +108,9 @@ class Output:
             self._retract(self._unmatched)
 
     def _can_match(self, position: Position, index: int) -> bool:
-        return index in self._unmatched and index > max(position.index, self._newest if position.is_main else 0)
+        """Return whether an earlier attempt's value is still there, and follows all that must precede it."""
+        last_preceding = max(position.index, self._newest) if position.is_main else position.index
+        return index in self._unmatched and index > last_preceding
 
     def _match(self, position: Position, indexes: list[int]) -> None:
         self._unmatched.difference_update(indexes)
@@ -106,7 +120,9 @@ class Output:
         if position.is_main:  # Whatever the handler reproduces from here on belongs after this value.
             self.retract_unmatched()
         self.unsent.append(JournalEntry("output", key, value=value))
-        position.index = self._newest = self._count = self._count + 1
+        self._count += 1
+        self._newest = self._count
+        position.index = self._count
         return self._count
 
     def _retract(self, candidates: Iterable[int]) -> None:
@@ -116,14 +132,3 @@ class Output:
             part = indexes[start : start + RETRACTION_INDEXES_MAX]
             self.unsent.append(JournalEntry("retraction", value=json.dumps(part)))
             self._count += 1
-
-
-def to_ranges(indexes: list[int]) -> list[list[int]]:
-    """Return indexes as [start, stop] pairs, in the same order."""
-    ranges: list[list[int]] = []
-    for index in indexes:
-        if ranges and ranges[-1][1] == index:
-            ranges[-1][1] += 1
-        else:
-            ranges.append([index, index + 1])
-    return ranges

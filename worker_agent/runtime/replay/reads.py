@@ -1,41 +1,66 @@
-"""Find the written keys whose last read came from the journal or preceded a commit point, and may be stale. Pure."""
+"""Replay or record what a handler reads through `ctx`.
+
+The invariant: a replay sees what the earlier attempt saw, if anything that depends on it was stored. A read shares the
+next write, so it costs no write of its own, and is never stored if nothing follows it.
+"""
 
 from __future__ import annotations
 
-Answers = dict[str, str | None]
+import json
+from collections.abc import Awaitable, Callable
+
+from worker_agent.runtime.invoke import current_caller
+from worker_agent.runtime.replay.commits import Commits
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.matching import Matcher
+from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.replay.scopes import Scopes
+from worker_agent.runtime.replay.waits import Waits
 
 
 class Reads:
-    """The values that a handler has seen, by key."""
+    """The reads of one attempt."""
 
-    def __init__(self) -> None:
-        self.current: Answers = {}
-        """By key, the first value that was read since the last commit point."""
-        self._replayed: set[str] = set()
-        """The keys in `current` whose values came from the journal."""
-        self._earlier: Answers = {}
-        """For each key that was read before a commit point: the last value that the handler saw or wrote."""
+    def __init__(self, *, scopes: Scopes, matcher: Matcher, commits: Commits, waits: Waits) -> None:
+        self._scopes = scopes
+        self._matcher = matcher
+        self._commits = commits
+        self._waits = waits
 
-    def add(self, key: str, text: str | None, is_replayed: bool) -> None:
-        """Record the value of a read."""
-        if key not in self.current:
-            self.current[key] = text
-            if is_replayed:
-                self._replayed.add(key)
+    async def read(self, key: str, fetch: Callable[[], Awaitable[str | None]], question: object = None) -> str | None:
+        """Replay or record a read: the value of `key`, or the answer to a JSON `question` about it, from `fetch`.
 
-    def pass_commit(self, writes: Answers) -> None:
-        """Move past a commit point that has these writes."""
-        self._earlier |= self.current
-        self._earlier |= {key: text for key, text in writes.items() if key in self._earlier}
-        self.current, self._replayed = {}, set()
+        Reads by the scope's own asyncio task are not ordered, so a deployment may add and remove them. Reads by other
+        asyncio tasks and threads are ordered.
+        """
+        scope = self._scopes.current()
+        is_own = current_caller() is scope.owner
+        # Own reads are counted anew after each commit point, so that an added one cannot take the entry of a read
+        # after a wait. Other branches pass the commit points at no fixed place in their code.
+        commits_passed = self._commits.passed if is_own else None
+        path = scope.next_path("r" + digest([key, question, commits_passed])[:16])
+        call = self._matcher.begin("read", scope, path=path, name=key, role="read")
+        if is_own:
+            call.is_ordered = False
 
-    def take_unverified(self, writes: Answers) -> list[tuple[str, str | None, bool]]:
-        """Return each written key whose read may be stale, with the value seen and whether a commit point followed."""
-        found = []
-        for key in writes if self._replayed or self._earlier else ():
-            if key in self._replayed:
-                self._replayed.remove(key)
-                found.append((key, self.current[key], False))
-            elif key in self._earlier and key not in self.current:
-                found.append((key, self.current.setdefault(key, self._earlier[key]), True))
-        return found
+        async def fetch_and_record() -> str | None:
+            text = await fetch()
+            call.value = json.dumps(text)
+            await self._matcher.end(call)
+            return text
+
+        self._waits.open_reads += 1
+        try:
+            text = await self._matcher.replay_or_run(call, run=fetch_and_record, decode=_decode)
+        finally:
+            self._waits.open_reads -= 1
+            self._waits.note_change()
+        if question is None:
+            # Only a call that has run gets a number.
+            self._commits.seen.add(key, text, is_replayed=not call.number)
+        return text
+
+
+def _decode(record: CallRecord, stored: str) -> str | None:
+    text: str | None = json.loads(stored)
+    return text

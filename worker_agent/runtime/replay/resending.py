@@ -17,7 +17,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from worker_agent.errors import ProviderOutage
-from worker_agent.runtime.replay.waits import Work
+from worker_agent.runtime.invoke import ignore_outcome
+from worker_agent.runtime.replay.work import Work
 from worker_agent.runtime.requests import AwaitProvider, EndProviderWait, Now, Runtime
 
 WAIT_S_MAX = 3_600.0
@@ -101,7 +102,7 @@ class ProviderWait:
         if self.has_begun:
             ending = asyncio.ensure_future(self._runtime.call(EndProviderWait(self._number)))
             # If the attempt has ended, so has the wait.
-            ending.add_done_callback(lambda done: done.cancelled() or done.exception())
+            ending.add_done_callback(ignore_outcome)
 
 
 async def call_patiently(

@@ -1,30 +1,56 @@
-"""Where in a handler the current code runs: in the handler itself, in a step, or in a cache loader."""
+"""Track where in a handler the current code runs: in the handler itself, in a step, or in a cache loader.
+
+The invariant: each scope counts its own calls, so a replay that skips a finished step renumbers no call outside it.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary
 
-from worker_agent.errors import Throttled
+import msgspec
+
+from coordinator.common.model.errors import InvalidRequest
+from worker_agent.errors import Throttled, current_throttles
+from worker_agent.runtime.invoke import current_caller
+from worker_agent.runtime.replay.branches import Branches, started_tasks
+from worker_agent.runtime.replay.fatal import Fatal
+from worker_agent.runtime.replay.files import StepFiles
+from worker_agent.runtime.replay.identity import current_paths, digest
+from worker_agent.runtime.replay.output import Output, Position
+from worker_agent.runtime.replay.records import HANDLER_PATH, PART
+
+acts_for_handler = ContextVar("acts_for_handler", default=False)
+"""Whether an adapter lets the current code wait and commit as if it ran in the handler's own asyncio task."""
+step_hint = ContextVar("step_hint", default="")
+"""Appended to errors about what a step must not do. An adapter sets it, because a tool's author has written no step."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, kw_only=True)
 class CallScope:
-    """The handler, a step or a loader. Each has its own call counters, so skipping one renumbers no other's calls."""
+    """The handler, a step, a part of a step, or a cache loader."""
 
     owner: object
     """The asyncio task or thread that entered it."""
     parent: CallScope | None = None
     name: str = ""
-    path: str = ""
+    path: str = HANDLER_PATH
     step: str = ""
-    """The path of the innermost step. It differs from `path` in a cache loader."""
+    """The path of the innermost step, or "" outside steps. It differs from `path` in a cache loader."""
     is_covered: bool = False
     """Whether a replay may skip it unfinished, so that the entries inside need no match."""
     occurrences: dict[str, int] = field(default_factory=dict)
+    """The number of calls so far, by digest."""
     opaque_callers: dict[str, object] = field(default_factory=dict)
+    """The asyncio task or thread that first made each opaque call, by digest."""
     throttles: list[Throttled] = field(default_factory=list)
+    """The throttles that were created inside it."""
     output: list[int] = field(default_factory=list)
+    """The indexes of the values that were emitted inside it. Only steps keep them."""
     cached_calls: list[int] = field(default_factory=list)
     """The numbers of the journal entries that cache its model replies."""
     name_part: Callable[[], str] | None = None
@@ -40,13 +66,131 @@ class CallScope:
 
     def throttle_lists(self) -> tuple[list[Throttled], ...]:
         """Return the `throttles` of this scope and of those around it."""
-        return (self.throttles, *self.parent.throttle_lists()) if self.parent else (self.throttles,)
+        if self.parent is None:
+            return (self.throttles,)
+        return (self.throttles, *self.parent.throttle_lists())
 
     def next_path(self, digest: str) -> str:
         """Count a call, and return its path."""
-        count = self.occurrences[digest] = self.occurrences.get(digest, 0) + 1
+        count = self.occurrences.get(digest, 0) + 1
+        self.occurrences[digest] = count
         return f"{self.path}/{digest}.{count}"
 
     def peek_path(self, digest: str) -> str:
         """Return the path that `next_path` would return, without counting the call."""
-        return f"{self.path}/{digest}.{self.occurrences.get(digest, 0) + 1}"
+        count = self.occurrences.get(digest, 0) + 1
+        return f"{self.path}/{digest}.{count}"
+
+
+class _Entered(msgspec.Struct):
+    """A scope and its attempt. Code can inherit another attempt's context variables, as a child does in tests."""
+
+    attempt: Scopes
+    scope: CallScope
+
+
+_entered: ContextVar[_Entered | None] = ContextVar("scope", default=None)
+
+
+class Scopes:
+    """The scopes of one attempt. Create it in the handler's asyncio task."""
+
+    def __init__(self, *, fatal: Fatal, branches: Branches, files: StepFiles, output: Output) -> None:
+        self.root = CallScope(owner=current_caller())
+        """The handler's own scope."""
+        self._fatal = fatal
+        self._branches = branches
+        self._files = files
+        self._output = output
+        self._positions: WeakKeyDictionary[Any, Position] = WeakKeyDictionary()
+        self._positions[self.root.owner] = Position(0, is_main=True)
+
+    def current(self) -> CallScope:
+        """Return the scope of the current code."""
+        entered = _entered.get()
+        scope = entered.scope if entered and entered.attempt is self else self.root
+        part_name = scope.name_part() if scope.name_part else ""
+        if not part_name:
+            return scope
+        if part_name not in scope.parts:
+            self._start_part(scope, part_name)
+        return scope.parts[part_name]
+
+    def _start_part(self, step: CallScope, part_name: str) -> None:
+        path = f"{step.path}{PART}{digest(part_name)}"
+        part = CallScope(owner=step.owner, parent=step, name=step.name, path=path, step=path, is_covered=True)
+        step.parts[part_name] = part
+        self._output.restart_step(path)
+
+    @contextmanager
+    def enter(self, scope: CallScope) -> Iterator[None]:
+        """Make a scope the current one within the block."""
+        self.output_position()  # A new branch takes its position from the outer scope, so that must happen first.
+        scope_token = _entered.set(_Entered(self, scope))
+        paths_token = current_paths.set(self._files.paths)
+        throttles_token = current_throttles.set(scope.throttle_lists())
+        tasks_token = started_tasks.set(self._branches.tasks if scope is self.root else None)
+        try:
+            yield
+        except Throttled as error:
+            self.note_throttle(error)
+            raise
+        finally:
+            _entered.reset(scope_token)
+            current_paths.reset(paths_token)
+            current_throttles.reset(throttles_token)
+            started_tasks.reset(tasks_token)
+
+    async def run_loader(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a cache loader in its own scope. A replay may find the value cached, so its entries need no match."""
+        outer = self.current()
+        path = outer.next_path(digest(name))
+        loader = CallScope(owner=current_caller(), parent=outer, name=name, path=path, step=outer.step, is_covered=True)
+        with self.enter(loader):
+            value = await function()
+            self.check()
+            return value
+
+    def output_position(self) -> Position:
+        """Return how far the current branch has got in the output. A new one starts where its scope's owner is."""
+        caller = current_caller()
+        if caller not in self._positions:
+            owner_position = self._positions[self.current().owner]
+            self._positions[caller] = Position(owner_position.index)
+        return self._positions[caller]
+
+    # What the current code must not do or survive
+
+    def check(self) -> None:
+        """Raise the attempt's fatal error, or a throttle of the current scope, in case the handler caught it."""
+        if self._fatal.error:
+            raise self._fatal.error
+        throttles = self.current().throttles
+        if throttles:
+            # A throttle lists itself when it is created. Without a traceback, it was never raised.
+            raised = [each for each in throttles if each.__traceback__]
+            if raised:
+                raise max(raised, key=lambda each: each.delay_s)
+
+    def note_throttle(self, error: Throttled) -> None:
+        """Remember a throttle, also one from a thread that does not have the handler's context variables."""
+        for scope in self.current().chain():
+            scope.throttles.append(error)
+
+    def refuse_in_step(self, action: str, advice: str) -> None:
+        """Inside a step, raise InvalidRequest and fail the task, even if a framework catches the error."""
+        step_name = self.current().name
+        if step_name:
+            problem = f"step {step_name!r} {action}, but a retry would skip it"
+            self._fatal.fail(InvalidRequest(f"{problem}; {advice}{step_hint.get()}"))
+
+    def refuse_in_other_branch(self, call_name: str) -> None:
+        """Outside steps, fail the task unless the current code is the handler's own, which alone may commit."""
+        is_other_branch = current_caller() is not self.root.owner and not acts_for_handler.get()
+        if self.current() is self.root and is_other_branch:
+            self._fatal.fail(
+                InvalidRequest(
+                    f"{call_name} was called in another asyncio task or thread than the handler's own; to wait for the "
+                    "first of several signals, tasks and a timeout, use ctx.select"
+                )
+            )

@@ -1,14 +1,21 @@
-"""Write an attempt's entries and output, in the order in which they were added."""
+"""Write an attempt's entries and output.
+
+The invariant: they reach the worker in the order in which they were added, so the stored journal is always a prefix of
+what has happened. An entry, and whatever belongs to it in logs and threads, goes into one atomic write.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
+
 from coordinator.features.blobs.transfer import store_value
-from worker_agent.runtime.replay.journal import CallRecord, Journal
+from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output
+from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.requests import Append, Changes, Commit, JournalEntry, Request, Runtime
 from worker_agent.runtime.values.blobs import TaskBlobs
 
@@ -19,52 +26,74 @@ APPEND_REPLY_S_MAX = 0.25
 """A slower reply gives no such permission, because it may have waited while this process was frozen or blocked."""
 APPEND_BYTES = 2 << 20
 """Entries beyond this size go into another request."""
+ENTRY_OVERHEAD_BYTES = 64
 INLINE_CHARS_MAX = 256 << 10
 """A longer read or value is stored as a blob."""
+
+
+class _Unsent(msgspec.Struct):
+    entry: JournalEntry
+    record: CallRecord | None = None
+    """Output has none."""
 
 
 class JournalWriter:
     """Sends the unsent journal entries and output to the runtime. `on_error` is called if a write fails."""
 
     def __init__(
-        self, runtime: Runtime, journal: Journal, output: Output, on_error: Callable[[Exception], None]
+        self, *, runtime: Runtime, journal: Journal, output: Output, on_error: Callable[[Exception], None]
     ) -> None:
         self.now_ms = 0
         """The cluster's time when a step was last allowed to start."""
         self.may_start_until_s = 0.0
+        """Until when a step may start without asking, on the loop's clock. See `LEASE_CHECK_S`."""
         self._runtime = runtime
         self._journal = journal
         self._output = output
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
-        self._sent: asyncio.Future[Any] | None = None
+        self._last_write: asyncio.Future[Any] | None = None
+        """The reply to the last write that was not lazy."""
         self._is_awaited = False
-        """Whether anybody waits for an unsent entry to be durable."""
+        """Whether anybody waits for an unsent entry to be durable. Whoever sends it must then not do so lazily."""
 
     async def flush(self, *, is_lazy: bool = False) -> None:
-        """Write everything. Unless it is lazy, wait until it is durable."""
-        self._is_awaited |= not is_lazy
+        """Write everything. Unless it is lazy, wait until it is durable. It always waits for earlier writes."""
+        if not is_lazy:
+            self._is_awaited = True
         while await self.store_large():
             pass
         sent_s = self._loop.time()
         if self._journal.unsent or self._output.unsent:
             self.send()
-        if self._sent and not self._sent.done():
-            reply = await asyncio.shield(self._sent)
-            if isinstance(reply, int) and (now_s := self._loop.time()) < sent_s + APPEND_REPLY_S_MAX:
-                self.now_ms, self.may_start_until_s = reply, now_s + LEASE_CHECK_S
-                self._loop.call_soon(setattr, self, "may_start_until_s", 0.0)
-        elif self._sent:
-            self._sent.result()
+        if self._last_write is None:
+            return
+        if self._last_write.done():
+            self._last_write.result()  # Raises its error, if it had one.
+            return
+        reply = await asyncio.shield(self._last_write)
+        now_s = self._loop.time()
+        if isinstance(reply, int) and now_s < sent_s + APPEND_REPLY_S_MAX:
+            self.now_ms = reply
+            self.may_start_until_s = now_s + LEASE_CHECK_S
+            self._loop.call_soon(self._end_permission)
+
+    def _end_permission(self) -> None:
+        self.may_start_until_s = 0.0
 
     async def flush_output(self, *, is_lazy: bool = False) -> None:
         """Write only the output. Unless it is lazy, wait while too much of it is unstored."""
-        entries, self._output.unsent = self._output.unsent, []
+        entries = self._output.unsent
+        self._output.unsent = []
         if is_lazy and len(entries) == 1:
             self._call([Append(entries, is_lazy=True)])
         elif entries:
-            sent = self._call(list(_split([(each, None) for each in entries], is_lazy=False)))
-            await asyncio.shield(sent)
+            appends = _split([_Unsent(each) for each in entries], is_lazy=False)
+            await asyncio.shield(self._call(appends))
+
+    def discard_output(self) -> None:
+        """Forget the unsent output. Only an attempt that is about to end may do so."""
+        self._output.unsent = []
 
     async def store_large(self) -> bool:
         """Upload an unsent read or value that is too large for the journal. Return whether there was one."""
@@ -72,54 +101,75 @@ class JournalWriter:
             if len(record.value) > INLINE_CHARS_MAX and record.kind in ("read", "value"):
                 blobs = TaskBlobs(self._runtime, is_temporary=True)
                 record.value = await store_value(blobs, record.value, INLINE_CHARS_MAX)
-                return True
+                return True  # The list may have changed meanwhile.
         return False
 
     def send(self, changes: Changes | None = None) -> None:
         """Send everything at once. With changes, the last entry is their commit point."""
-        journal, is_lazy = self._journal, not self._is_awaited and changes is None
-        entries: list[tuple[JournalEntry, CallRecord | None]] = [(each, None) for each in self._output.unsent]
-        entries += [(journal.to_entry(each), each) for each in journal.unsent]
-        self._output.unsent, journal.unsent, self._is_awaited = [], [], False
-        requests: list[Any] = list(_split(entries, is_lazy))
-        if changes is not None:
-            last = requests.pop()
-            requests += [Append(last.entries[:-1], logs=last.logs)] if last.logs else []
-            requests.append(Commit(changes, last.entries[-1:] if last.logs else last.entries))
-        sent = self._call(requests)
-        self._sent = self._sent if is_lazy else sent
+        # Output goes first, because the entry of a step refers to it.
+        unsent = [_Unsent(each) for each in self._output.unsent]
+        unsent += [_Unsent(self._journal.to_entry(each), each) for each in self._journal.unsent]
+        is_lazy = changes is None and not self._is_awaited
+        self._output.unsent = []
+        self._journal.unsent = []
+        self._is_awaited = False
 
-    def _call(self, requests: list[Request[Any]]) -> asyncio.Future[Any]:
+        appends = _split(unsent, is_lazy=is_lazy)
+        reply = self._call(appends if changes is None else _ending_in_commit(appends, changes))
+        if not is_lazy:
+            self._last_write = reply
+
+    def _call(self, requests: Sequence[Request[Any]]) -> asyncio.Future[Any]:
         """Send all requests at once, so that they go out in this order even if the caller is cancelled."""
         replies = [asyncio.ensure_future(self._runtime.call(each)) for each in requests]
-        sent = replies[0] if len(replies) == 1 else asyncio.gather(*replies)
-        if not sent.done() or sent.exception():
-            sent.add_done_callback(self._on_reply)
-        return sent
+        reply = replies[0] if len(replies) == 1 else asyncio.gather(*replies)
+        # A lazy request is answered at once, and a callback for each emitted value would be a waste.
+        if not reply.done() or reply.exception():
+            reply.add_done_callback(self._report_error)
+        return reply
 
-    def _on_reply(self, sent: asyncio.Future[Any]) -> None:
-        if not sent.cancelled() and isinstance(error := sent.exception(), Exception):
+    def _report_error(self, reply: asyncio.Future[Any]) -> None:
+        error = None if reply.cancelled() else reply.exception()
+        if isinstance(error, Exception):
             self._on_error(error)
 
 
-def _split(entries: list[tuple[JournalEntry, CallRecord | None]], is_lazy: bool) -> Iterator[Append]:
-    batch: list[JournalEntry] = []
-    logs: dict[str, list[str]] = {}
-    batch_bytes, is_progress = 0, False
-    for entry, record in entries:
-        size_bytes = 64 + len(entry.key) + len(entry.name) + len(entry.value.encode())
-        if batch and (batch_bytes + size_bytes > APPEND_BYTES or (logs and record and record.logs)):
-            yield Append(batch, is_lazy, is_progress, logs)
-            batch, logs, batch_bytes, is_progress = [], {}, 0, False
-        batch.append(entry)
-        batch_bytes += size_bytes
-        if record and record.events:
-            batch += record.events
-            batch_bytes += sum(len(each.value) for each in record.events)
-        if record and record.kind == "step":
-            is_progress, logs = is_progress or record.is_success or record.is_progress, logs or record.logs
-            if record.checkpoint:
-                yield Append(batch, is_lazy, is_progress, logs, checkpoint=record.checkpoint)
-                batch, logs, batch_bytes, is_progress = [], {}, 0, False
-    if batch or not entries:
-        yield Append(batch, is_lazy, is_progress, logs)
+def _split(unsent: list[_Unsent], *, is_lazy: bool) -> list[Append]:
+    """Divide entries among as few requests as possible, but at least one."""
+    current = Append([], is_lazy=is_lazy)
+    current_bytes = 0
+    appends = [current]
+    for each in unsent:
+        entry = each.entry
+        record = each.record
+        size_bytes = ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.name) + len(entry.value.encode())
+        is_too_large = current_bytes + size_bytes > APPEND_BYTES
+        # A request has room for the logs of one step, and a checkpoint belongs to its last entry.
+        is_taken = current.checkpoint or (current.logs and record and record.logs)
+        if current.entries and (is_too_large or is_taken):
+            current = Append([], is_lazy=is_lazy)
+            current_bytes = 0
+            appends.append(current)
+
+        current.entries.append(entry)
+        current_bytes += size_bytes
+        if record is None:
+            continue
+        for event in record.events:
+            current.entries.append(event)
+            current_bytes += len(event.value)
+        if record.kind == "step":
+            current.is_progress = current.is_progress or record.is_success or record.is_progress
+            current.logs = current.logs or record.logs
+            current.checkpoint = record.checkpoint
+    return appends
+
+
+def _ending_in_commit(appends: list[Append], changes: Changes) -> list[Request[Any]]:
+    """Return the same requests, but with a `Commit` for the last entry."""
+    *earlier, last = appends
+    if not last.logs:
+        return [*earlier, Commit(changes, last.entries)]
+    # A `Commit` cannot carry a step's logs, so that step needs a request of its own.
+    *entries, commit_point = last.entries
+    return [*earlier, Append(entries, logs=last.logs), Commit(changes, [commit_point])]

@@ -22,7 +22,7 @@ from coordinator.features.blobs.reference import WORKSPACE_KEY
 from worker_agent.errors import StaleRead, WorkspaceTooLarge
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
-from worker_agent.runtime.replay.files import FileChanges
+from worker_agent.runtime.replay.records import FileChanges
 from worker_agent.runtime.requests import ReadState, Runtime
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.values.blobs import TaskBlobs

@@ -40,10 +40,10 @@ from coordinator.features.threads.calls import ThreadCalls
 from worker_agent.handler.loader import app_frames
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime import requests
-from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.inbox import STEP_NAME
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
-from worker_agent.runtime.replay.journal import CallRecord
+from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.requests import Invocation, JournalEntry, R, Request
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.blobs import TaskBlobs
@@ -92,9 +92,9 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         if app.startup_hooks:
             printer.note("the startup hooks are not run, because they may have effects")
         guard.enforce(exempt=reader)
-        _ShownReplay.may_enter_steps = guard.covers_libraries
+        inspector = _CallPrinter(may_enter_steps=guard.covers_libraries)
         config = replace(config, sandbox=SandboxSettings())  # So that it asks for one, and stops.
-        runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), _ShownReplay)
+        runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), inspector)
         key = f"{task.id}.{task.submitted_unix_ms}"
         invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {}, patience_s=10)
         invocation = invocation._replace(thread=task.thread, thread_position=task.thread_position)
@@ -120,29 +120,23 @@ def _show(call: str, value: str) -> None:
     echo(f"  {call}: {shorten(value, VALUE_CHARS_MAX)}", err=True)
 
 
-class _ShownReplay(Replay):
-    """Prints each recorded call, and runs no new one."""
+class _CallPrinter:
+    """The `Inspector` of a replay. It prints each recorded call, and lets no new one run."""
 
-    may_enter_steps = False
+    def __init__(self, *, may_enter_steps: bool) -> None:
+        self._may_enter_steps = may_enter_steps
 
-    async def _match(self, record: CallRecord, decode: Any) -> Any:
-        try:
-            return await super()._match(record, decode)
-        finally:
-            if record.kind in ("step", "failure", "wake"):
-                _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
+    def on_match(self, record: CallRecord) -> None:
+        if record.kind in ("step", "failure", "wake"):
+            _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
 
-    async def _run(self, call: CallRecord, *arguments: Any, **options: Any) -> Any:
-        has_calls = any(path.startswith(f"{call.path}/") for path in self.journal.unmatched)
+    def before_step(self, call: CallRecord, journal: Journal) -> None:
+        has_calls = any(path.startswith(f"{call.path}/") for path in journal.unmatched)
         if not has_calls and not call.name.startswith(GRAPH_RUN_PREFIX):
             stop_replay(f"step {call.name!r} has no recorded result for these arguments")
-        if not self.may_enter_steps:
+        if not self._may_enter_steps:
             stop_replay(f"step {call.name!r} did not finish, and entering it without effects needs Linux with Landlock")
         _show(f"step {call.name}", "did not finish; entering it")
-        return await super()._run(call, *arguments, **options)
-
-    async def _verify(self) -> bool:
-        return False  # Nothing commits.
 
 
 class _Recording:

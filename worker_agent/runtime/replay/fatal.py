@@ -1,0 +1,77 @@
+"""Errors that end an attempt even if the handler catches them.
+
+The invariant: an attempt that has had such an error begins no further call and commits nothing. Handlers and frameworks
+often catch every exception, so the first error is kept, and `Scopes.check` raises it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NoReturn
+
+from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
+from coordinator.features.blobs.transfer import is_large, load_value, store_value
+from worker_agent.errors import Suspended
+from worker_agent.runtime.replay.branches import Branches
+from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.requests import R, Request, Runtime
+from worker_agent.runtime.values.blobs import TaskBlobs
+
+
+class Fatal:
+    """Holds the error with which one attempt must end."""
+
+    def __init__(self, branches: Branches, mute_logs: Callable[[bool], None]) -> None:
+        self.error: BaseException | None = None
+        self._branches = branches
+        self._mute_logs = mute_logs
+
+    def abort(self, error: BaseException) -> None:
+        """Make the attempt end with an error, whatever the handler does."""
+        self.error = self.error or error
+        # Mute the log during a suspension: the `finally` blocks run again when the handler really ends.
+        self._mute_logs(isinstance(error, Suspended))
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Like `abort`, and raise the error."""
+        self.abort(error)
+        raise error from None
+
+    def unwind(self, error: BaseException) -> None:
+        """Like `abort`, and stop the handler, wherever it is waiting."""
+        self.abort(error)
+        self._branches.unwind(error)
+
+
+class RequiredRequests:
+    """Requests whose failure is fatal. It is not recorded, so a replay could not repeat the handler's reaction."""
+
+    def __init__(self, runtime: Runtime, fatal: Fatal) -> None:
+        self._runtime = runtime
+        self._fatal = fatal
+
+    async def call(self, request: Request[R]) -> R:
+        """Make a request. If it fails, the attempt ends even if the handler catches the error."""
+        reply = self._runtime.call(request)
+        try:
+            return await reply
+        except Exception as error:
+            self._fatal.fail(error)
+
+    async def load(self, record: CallRecord) -> str:
+        """Return an entry's value, downloaded if it is large."""
+        if not parse_reference(record.value):
+            return record.value
+        return await self._transfer(load_value(TaskBlobs(self._runtime), record.value))
+
+    async def store(self, text: str) -> str:
+        """Return the value of an entry for JSON text: the text itself, or a reference if it had to be uploaded."""
+        if not is_large(text, ROW_INLINE_BYTES_MAX):
+            return text
+        return await self._transfer(store_value(TaskBlobs(self._runtime), text))
+
+    async def _transfer(self, transfer: Awaitable[str]) -> str:
+        try:
+            return await transfer
+        except Exception as error:
+            self._fatal.fail(error)

@@ -1,0 +1,114 @@
+"""Decide what a set of waiting calls asks of the worker, and which of them ends first. Pure.
+
+The invariant: waits end in the order of their end times and of the times at which their signals were sent. So the
+outcome does not depend on how late the task runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import NamedTuple
+
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.tasks.waits import WAITS_MAX, admits
+from worker_agent.runtime.replay.work import Work
+from worker_agent.runtime.requests import Activity, Signal, Wait, Wakeup
+
+WaitOutcome = Signal | str | None
+"""A signal, the id of a task that has ended, or None at the end time."""
+
+
+@dataclass(eq=False, slots=True)
+class Pending:
+    """A call that waits."""
+
+    work: Work | None
+    """The innermost step that it blocks."""
+    until_ms: int = 0
+    """Its end time. It is 0 only if the call awaits a child's result, or is a step that may not start."""
+    _: KW_ONLY
+    started_ms: int = 0
+    signals: Sequence[str] = ()
+    children: Sequence[str] = ()
+    senders: Sequence[str] = ()
+    """See WakeCondition in task.proto."""
+    is_leaving: bool = False
+    """Whether it is a step that may not start, because the attempt must leave this process."""
+
+    future: asyncio.Future[WaitOutcome] = field(default_factory=asyncio.Future)
+    signal_id: str = ""
+    """The signal that has ended it."""
+    ended_ms: int = 0
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it is inside a step, and so must stay in memory."""
+        if self.work is None:
+            return False
+        # Awaiting a child is a step itself. That one has nothing to lose, so only a step around it counts.
+        return bool(self.until_ms) or self.work.parent is not None
+
+
+class Due(NamedTuple):
+    """A reason to end a wait: a signal, or else its end time."""
+
+    at_ms: int
+    pending: Pending
+    signal: Signal | None
+
+
+def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool) -> Wait:
+    """Return one request for all the waits of an attempt.
+
+    Args:
+        waits: The calls that are waiting.
+        is_running: Whether another branch has a step or a read in flight.
+        is_held: Whether the attempt uses something that a replay cannot restore.
+
+    Raises:
+        InvalidRequest: They wait for too many signal names.
+    """
+    signals = sorted({name for each in waits for name in each.signals})
+    if len(signals) > WAITS_MAX:
+        raise InvalidRequest(f"the handler waits for {len(signals)} signal names at once; use at most {WAITS_MAX}")
+    children = sorted({task_id for each in waits for task_id in each.children})
+    timed = [each for each in waits if each.until_ms]
+
+    activity: Activity
+    if is_running or not waits:
+        activity = "running"
+        children = []
+    elif is_held or any(each.is_held for each in waits):
+        activity = "held"
+    elif len(children) > WAITS_MAX:
+        activity = "held"  # A suspended task could not be woken by all of them.
+    elif timed:
+        activity = "committed"
+    else:
+        activity = "awaiting"
+
+    return Wait(
+        activity=activity,
+        until_unix_ms=min((each.until_ms for each in timed), default=0),
+        signals=signals,
+        children=children[:WAITS_MAX],
+        since_unix_ms=max((each.started_ms for each in timed), default=0),
+        senders=sorted({rule for each in waits for rule in each.senders}),
+    )
+
+
+def first_due(waits: Sequence[Pending], wakeup: Wakeup) -> Due | None:
+    """Return the wait whose signal or end time came first, if any has come."""
+    candidates = []
+    for pending in waits:
+        has_signal = False
+        for signal in wakeup.signals:
+            if admits(pending.signals, pending.senders, signal.name, signal.sender):
+                candidates.append(Due(signal.sent_unix_ms, pending, signal))
+                has_signal = True
+        # A signal that was sent after the end time is too late, even if this clock has not reached that time yet.
+        if pending.until_ms and (has_signal or pending.until_ms <= wakeup.now_unix_ms):
+            candidates.append(Due(pending.until_ms, pending, signal=None))
+    return min(candidates, key=lambda each: each.at_ms, default=None)

@@ -1,0 +1,97 @@
+"""Let an adapter resume a long step, such as the run of a graph, from the checkpoints of its framework.
+
+The adapter stores its checkpoints as *notes*, and splits the step into *parts* that count their calls separately.
+
+The invariant: a replay has to match neither a note nor the calls in a part, because the framework decides from its
+checkpoint which parts run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from worker_agent.runtime.replay.emitter import Emitter
+from worker_agent.runtime.replay.fatal import RequiredRequests
+from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.matching import Matcher, now_ms
+from worker_agent.runtime.replay.records import NOTES, CallRecord, Logs
+from worker_agent.runtime.replay.scopes import Scopes
+from worker_agent.runtime.replay.writer import JournalWriter
+from worker_agent.runtime.requests import JournalEntry
+
+
+class Progress:
+    """The notes and parts of one attempt."""
+
+    def __init__(
+        self,
+        *,
+        requests: RequiredRequests,
+        journal: Journal,
+        scopes: Scopes,
+        emitter: Emitter,
+        writer: JournalWriter,
+        matcher: Matcher,
+    ) -> None:
+        self._requests = requests
+        self._journal = journal
+        self._scopes = scopes
+        self._emitter = emitter
+        self._writer = writer
+        self._matcher = matcher
+
+    async def note(
+        self,
+        topic: str,
+        number: int,
+        *,
+        name: str,
+        text: str,
+        logs: Logs,
+        is_progress: bool,
+        events: Sequence[JournalEntry],
+    ) -> None:
+        """See `Adapter.note`."""
+        record = CallRecord(
+            "step",
+            path=_note_path(topic, number),
+            name=name,
+            role="bookkeeping",
+            value=await self._requests.store(text),
+            started_ms=now_ms(),
+            logs=logs,
+            events=events,
+            is_progress=is_progress,
+        )
+        await self._matcher.end(record, write=self._writer.flush)
+
+    async def notes(self, topic: str) -> list[str]:
+        """See `Adapter.notes`."""
+        texts: list[str] = []
+        while True:
+            record = self._journal.unmatched.pop(_note_path(topic, len(texts)), None)
+            if record is None:
+                return texts
+            texts.append(await self._requests.load(record))
+
+    def divide(self, name_part: Callable[[], str], kept_output: list[int]) -> Callable[[str], list[int]]:
+        """See `Adapter.divide`."""
+        step = self._scopes.current()
+        self._emitter.keep(kept_output)
+        step.name_part = name_part
+        step.is_covered = True
+
+        def end_parts(name_prefix: str) -> list[int]:
+            output = []
+            for name in list(step.parts):
+                if name.startswith(name_prefix):
+                    part = step.parts.pop(name)
+                    self._journal.discard_inside(part.path)
+                    output += part.output
+            return output
+
+        return end_parts
+
+
+def _note_path(topic: str, number: int) -> str:
+    return f"{NOTES}{topic}/{number}"

@@ -1,0 +1,164 @@
+"""Replay or record `ctx.sleep`, `ctx.wait_for` and `ctx.select`. waits.py does the waiting.
+
+A wait is two calls in the journal. Its start (kind "wait") records when it times out, so that no replay extends it. Its
+end (kind "wake") records what woke it. The wait's commit point lies between the two.
+
+The invariant: only a recorded end consumes a signal, so a wait that is cancelled or suspended loses none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from worker_agent.runtime.replay.commits import Commits
+from worker_agent.runtime.replay.fatal import RequiredRequests
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.matching import Matcher
+from worker_agent.runtime.replay.order import Order
+from worker_agent.runtime.replay.pending import Pending
+from worker_agent.runtime.replay.records import CallRecord, WakeCause
+from worker_agent.runtime.replay.scopes import Scopes
+from worker_agent.runtime.replay.waits import Waits
+from worker_agent.runtime.replay.work import current_work
+from worker_agent.runtime.replay.writer import JournalWriter
+from worker_agent.runtime.requests import ForgetReads, JournalEntry, Now, Signal
+
+
+class WaitEnd(NamedTuple):
+    """The signal that has ended a wait, with its value as JSON. For a task that has ended, `name` is its id."""
+
+    name: str
+    value: str
+    sender: str
+
+
+class Approvals(Protocol):
+    """The events that show a wait in the task's thread."""
+
+    def opened(self) -> Sequence[JournalEntry]: ...
+
+    def closed(self, end: WaitEnd | None) -> Sequence[JournalEntry]: ...
+
+
+class _Period(NamedTuple):
+    started_ms: int
+    until_ms: int
+
+
+class RecordedWaits:
+    """The waits of one attempt, as calls in its journal."""
+
+    def __init__(
+        self,
+        *,
+        requests: RequiredRequests,
+        order: Order,
+        scopes: Scopes,
+        writer: JournalWriter,
+        commits: Commits,
+        waits: Waits,
+        matcher: Matcher,
+    ) -> None:
+        self._requests = requests
+        self._order = order
+        self._scopes = scopes
+        self._writer = writer
+        self._commits = commits
+        self._waits = waits
+        self._matcher = matcher
+
+    async def wait(
+        self,
+        name: str,
+        until_ms: Callable[[int], int],
+        *,
+        signals: Sequence[str] = (),
+        children: Sequence[str] = (),
+        senders: Sequence[str] = (),
+        approvals: Approvals | None = None,
+    ) -> WaitEnd | None:
+        """Wait for a signal, for one of `children` to end, or for a time. Return what ended the wait, or None on time.
+
+        `until_ms` computes the end time from the current time. A replay uses the recorded end time.
+        """
+        await asyncio.sleep(0)  # A handler that swallows Suspended in a loop must not block the other tasks.
+        self._scopes.refuse_in_other_branch(name)
+        scope = self._scopes.current()
+        path = scope.next_path("w" + digest([name, signals, children])[:16])
+
+        start = self._matcher.begin("wait", scope, path=path, name=name, role="effect")
+        record_start = partial(self._record_start, start, until_ms, approvals)
+        period = await self._matcher.replay_or_run(start, run=record_start, decode=_decode_start)
+
+        pending = Pending(
+            current_work.get(),
+            until_ms=period.until_ms,
+            started_ms=period.started_ms,
+            signals=signals,
+            children=children,
+            senders=senders,
+        )
+        end = self._matcher.begin("wake", scope, path=f"{path}e", name=name, role="effect")
+        end.started_ms = period.started_ms
+        wait_for_end = partial(self._wait_for_end, end, pending, approvals, is_nested=scope is not self._scopes.root)
+        return await self._matcher.replay_or_run(end, run=wait_for_end, decode=_decode_end)
+
+    async def _record_start(
+        self, start: CallRecord, until_ms: Callable[[int], int], approvals: Approvals | None
+    ) -> _Period:
+        await self._order.catch_up(f"calls {start.name}")
+        now_ms = await self._requests.call(Now())
+        start.started_ms = now_ms
+        start.finished_ms = now_ms
+        if approvals:
+            start.events = approvals.opened()
+        period = _Period(started_ms=now_ms, until_ms=until_ms(now_ms))
+        start.value = str(period.until_ms)
+        await self._matcher.end(start)
+        return period
+
+    async def _wait_for_end(
+        self, end: CallRecord, pending: Pending, approvals: Approvals | None, *, is_nested: bool
+    ) -> WaitEnd | None:
+        await self._order.catch_up(f"stays in {end.name}")
+        commits_before = self._commits.passed
+        try:
+            # A replay could not resume in the middle of a step or a cache loader.
+            with self._waits.hold() if is_nested else nullcontext():
+                cause = await self._waits.wait(pending)
+            if self._commits.passed == commits_before:
+                # The handler may be polling, and no commit point has refreshed its reads.
+                await self._requests.call(ForgetReads())
+
+            end.finished_ms = pending.ended_ms
+            end.value = "null"
+            if isinstance(cause, Signal):
+                end.woken_by = WakeCause(cause.name, signal_id=cause.id, sender=cause.sender)
+                end.value = cause.value
+            elif cause:
+                end.woken_by = WakeCause(cause)
+            result = _decode_end(end, end.value)
+            if approvals:
+                end.events = approvals.closed(result)
+            # After a signal the write can be lazy: the owner has stored the signal and its time, so a replay would
+            # reach the same outcome.
+            await self._matcher.end(end, write=partial(self._writer.flush, is_lazy=isinstance(cause, Signal)))
+        except asyncio.CancelledError:
+            # The handler has not seen the signal, so another wait may have it.
+            self._waits.consumed_signals.pop(pending.signal_id, None)
+            raise
+        return result
+
+
+def _decode_start(record: CallRecord, text: str) -> _Period:
+    return _Period(started_ms=record.started_ms, until_ms=int(text))
+
+
+def _decode_end(record: CallRecord, text: str) -> WaitEnd | None:
+    if record.woken_by is None:
+        return None
+    return WaitEnd(name=record.woken_by.name, value=text, sender=record.woken_by.sender)

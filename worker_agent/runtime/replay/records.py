@@ -1,0 +1,177 @@
+"""One entry of a task's step log, and its stored form. Pure.
+
+The invariant: a call has the same *path* in every attempt. A path consists of the path of the enclosing step, the
+call's digest, and its occurrence among equal calls, as in "/3fa1.1/9c04.2". The handler's own path is "".
+
+Entries are numbered as they end. Each also has the number of the last one that had been returned when its call began,
+so the journal shows which calls may depend on which.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from worker_agent.runtime.requests import Checkpoint, EntryKind, JournalEntry
+
+Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping"]
+"""The kind of call. A "model" call may be repeated after a state conflict. A random value counts as a "time"."""
+Logs: TypeAlias = dict[str, list[str]]
+"""JSON values to append to a user's logs, by key."""
+
+HANDLER_PATH = ""
+NOTES = "/notes/"
+"""The path prefix of notes, the entries with which an adapter records the progress of a running step."""
+PART = "/+"
+"""Precedes the name of a part in a path. See `Adapter.divide`."""
+
+compact_json = json.JSONEncoder(separators=(",", ":")).encode
+
+
+class FileChanges(NamedTuple):
+    """What a step has changed, as the root references of the workspace's versions before and after it."""
+
+    number: int
+    """The position of this change among all file changes of the task."""
+    origin: str
+    """The committed version that the attempt began with."""
+    befores: list[str]
+    after: str
+
+
+class WakeCause(NamedTuple):
+    """The signal or the task that has ended a wait."""
+
+    name: str
+    """The signal's name, or the task's id."""
+    signal_id: str | None = None
+    sender: str = ""
+
+
+@dataclass(eq=False, slots=True)
+class CallRecord:
+    """A call and, once it has ended, its outcome."""
+
+    kind: EntryKind
+    _: KW_ONLY
+    path: str
+    name: str
+    role: Role
+    began_after: int = 0
+    """The number of the last entry that had been returned to the handler when this call began."""
+    number: int = 0
+    """Its position in the step log, from 1. It is 0 until the call has ended."""
+    is_ordered: bool = False
+    """Whether a replay must match it, in the recorded order. Otherwise it is used only if the same call is made."""
+    value: str = ""
+    """JSON, or a reference to a blob with JSON."""
+    started_ms: int = 0
+    finished_ms: int = 0
+    output: Sequence[int] = ()
+    """The indexes of the values that a step has emitted."""
+    file_changes: list[FileChanges] = field(default_factory=list)
+    """What a step has changed in the open workspace. It has at most one item."""
+    woken_by: WakeCause | None = None
+    """For the end of a wait, unless its time had come."""
+
+    # The rest is written together with the entry but is not part of it, so a loaded record does not have it.
+    logs: Logs = field(default_factory=dict)
+    events: Sequence[JournalEntry] = ()
+    """What to add to threads."""
+    checkpoint: Checkpoint | None = None
+    """A resident's files."""
+    is_progress: bool = False
+    """Whether it is a note that counts as a finished step."""
+
+    @property
+    def is_cancellation(self) -> bool:
+        """Whether the call was cancelled. A stored failure lists its `Exception` classes, and that has none."""
+        return self.kind == "failure" and not json.loads(self.value)["classes"]
+
+    @property
+    def is_success(self) -> bool:
+        """Whether it did something that may have compensated for a failure."""
+        return self.kind != "failure" and self.role in ("effect", "model")
+
+    @property
+    def is_commit_of_wait(self) -> bool:
+        """Whether it is a commit point that the handler did not ask for by name, with `ctx.commit`."""
+        return self.kind == "commit" and not self.name
+
+
+def parent_path(path: str) -> str:
+    """Return the path of the step, or of the handler, in which a call was made."""
+    return path.rpartition("/")[0]
+
+
+def enclosing_steps(path: str) -> Iterator[str]:
+    """Yield the paths of the steps around a call, innermost first."""
+    path = parent_path(path)
+    while path != HANDLER_PATH:
+        yield path
+        path = parent_path(path)
+
+
+def depth(path: str) -> int:
+    """Return the number of steps around a call."""
+    return path.count("/") - 1
+
+
+def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
+    """Return a record's stored form. Whatever `JournalEntry` has no field for goes into its key, as a JSON array."""
+    output_ranges = _to_ranges(record.output) if record.output else []
+    details: Sequence[Any]
+    if record.kind != "wake" or record.woken_by is None:
+        details = record.file_changes
+    elif record.woken_by.signal_id is None:
+        details = [record.woken_by.name]
+    else:
+        details = record.woken_by
+    key = [record.path, record.role, record.began_after, record.number, record.is_ordered, output_ranges, details]
+    return JournalEntry(
+        kind=record.kind,
+        key=compact_json(key),
+        name=record.name,
+        value=stored_value,
+        started_unix_ms=record.started_ms,
+        finished_unix_ms=record.finished_ms,
+    )
+
+
+def from_entry(entry: JournalEntry) -> CallRecord:
+    """Undo `to_entry`."""
+    path, role, began_after, number, is_ordered, output_ranges, details = json.loads(entry.key)
+    record = CallRecord(
+        entry.kind,
+        path=path,
+        name=entry.name,
+        role=role,
+        began_after=began_after,
+        number=number,
+        is_ordered=is_ordered,
+        value=entry.value,
+        started_ms=entry.started_unix_ms,
+        finished_ms=entry.finished_unix_ms,
+    )
+    if output_ranges:
+        record.output = [index for start, stop in output_ranges for index in range(start, stop)]
+    if details and entry.kind == "wake":
+        record.woken_by = WakeCause(*details)
+    elif details:
+        record.file_changes = [FileChanges(*each) for each in details]
+    return record
+
+
+def _to_ranges(indexes: Sequence[int]) -> list[tuple[int, int]]:
+    """Return indexes as (start, stop) pairs, in the same order. A streamed reply has thousands in a row."""
+    ranges = []
+    start = stop = indexes[0]
+    for index in indexes:
+        if index != stop:
+            ranges.append((start, stop))
+            start = index
+        stop = index + 1
+    ranges.append((start, stop))
+    return ranges
