@@ -1991,6 +1991,8 @@ class AttemptInfo(Record, proto="task.AttemptInfo"):
     """Their cost in US dollars, without the unpriced calls."""
     unpriced_calls: int = 0
     """Model calls whose price is unknown."""
+    cached_tokens: float = 0.0
+    """The input tokens that providers read from their prompt caches."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -52,7 +52,7 @@ class AttemptQuotas:
         self._calls: dict[str, _OpenCall] = {}
         self._settled = asyncio.Event()
         self._waits = 0
-        self.tokens_charged = self.output_tokens = self.cost_usd = 0.0
+        self.tokens_charged = self.output_tokens = self.cached_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
 
     def close(self) -> None:
@@ -127,6 +127,7 @@ class AttemptQuotas:
             self._instance.settle(reservation_id, usage)
             self.tokens_charged += usage.tokens
             self.output_tokens += usage.output_tokens
+            self.cached_tokens += usage.cached_tokens
             self.cost_usd += usage.cost_usd or 0
             self.unpriced_calls += usage.cost_usd is None
             self._settled.set()

@@ -244,12 +244,15 @@ class Ledger:
         limited = [] if request.is_sent else [account for account in accounts if account.limits]
         if request.usage.unpriced_calls:
             _refuse_unpriced(limited, request.model)
+        # Only a model call's prompt must fit. Otherwise the end of a budget, and all of a small one, would be unusable.
+        # It still holds room for its reply, so that no further call starts beside one that may overdraw.
+        least = _charges(counts) if labels else {}
         for resource, amount in hold.items():
             if request.is_slice:
                 left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
                 hold[resource] = math.floor(max(0, min(amount, SLICE_SHARE * left)))
             else:
-                required[resource] = spend.get(resource, 0) + amount
+                required[resource] = spend.get(resource, 0) + min(amount, least.get(resource, amount))
         if shortages := [each for account in limited for each in account.shortages(required)]:
             self.budgets.on_refusal(shortages, self._now_ms)
             return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))

@@ -23,8 +23,8 @@ _latencies = Observations()
 _notes: dict[tuple[str, str], str] = {}
 
 
-def record(name: str, value: float = 1) -> None:
-    """Add an amount to a rate, or one observation to a mean. Raises InvalidRequest for an unknown metric.
+def record(name: str, value: float = 1, weight: int = 1) -> None:
+    """Add an amount to a rate, or `weight` observations to a mean. Raises InvalidRequest for an unknown metric.
 
     A negative or non-finite value is dropped: bad data from a provider must not fail the task.
     """
@@ -32,9 +32,9 @@ def record(name: str, value: float = 1) -> None:
     if 0 <= value < math.inf:
         with _lock:
             total, count = _recorded.get(key, (0.0, 0))
-            _recorded[key] = total + float(value), count + 1
+            _recorded[key] = total + float(value) * weight, count + weight
             if name in LATENCIES:
-                _latencies[name, key[0], current_class.get(), bucket_of(value)] += 1
+                _latencies[name, key[0], current_class.get(), bucket_of(value)] += weight
 
 
 def note(name: str, cause: str) -> None:

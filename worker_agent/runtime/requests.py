@@ -337,9 +337,9 @@ class ReserveTokens(Request[tuple[str, float, str]]):
 
     tokens: float
     cost_usd: float | None
-    """The most that the call can use."""
+    """What to hold while the call runs."""
     usage: Usage
-    """What to charge if nothing more is heard of it."""
+    """What must fit the limits, and what to charge if nothing more is heard of the call."""
     model: str
     record: ModelCall | None
     """What to put in the journal then."""

@@ -359,7 +359,8 @@ class MemoryAttempt:
                 tester.cache_versions[key] = secrets.randbits(64)
                 return request.respond((tester.cache_versions[key], tester.cache_tuning))
             case ReserveTokens(tokens):
-                if not request.is_sent and tester.tokens_used[user] + tokens > tester.token_budgets.get(user, math.inf):
+                needed = tester.tokens_used[user] + request.usage.tokens
+                if not request.is_sent and needed > tester.token_budgets.get(user, math.inf):
                     return request.respond(("", 1.0, f"the token budget of user {user!r} is used up"))
                 tester.tokens_used[user] += tokens
                 self._estimates[reservation_id := secrets.token_hex(12)] = tokens

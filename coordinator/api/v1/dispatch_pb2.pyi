@@ -565,6 +565,7 @@ class AttemptUsage(_message.Message):
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     tokens: _builtins.float
     """Tokens charged."""
     output_tokens: _builtins.float
@@ -573,6 +574,8 @@ class AttemptUsage(_message.Message):
     """Their cost in US dollars, without the unpriced calls."""
     unpriced_calls: _builtins.int
     """Model calls whose price is unknown."""
+    cached_tokens: _builtins.float
+    """The input tokens that providers read from their prompt caches."""
     def __init__(
         self,
         *,
@@ -580,10 +583,11 @@ class AttemptUsage(_message.Message):
         output_tokens: _builtins.float = ...,
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
+        cached_tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "output_tokens", b"output_tokens", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cached_tokens", b"cached_tokens", "cost_usd", b"cost_usd", "output_tokens", b"output_tokens", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -209,7 +209,8 @@ class ReserveQuota(_message.Message):
     @_builtins.property
     def usage(self) -> Global___ModelUsage:
         """Set for a model call, which enters the usage history. Expiry then charges this, or the last renewal's, instead of
-        `hold`. An unpriced call is refused if a limit in money applies.
+        `hold`. Only this much of the tokens and money in `hold` must fit the limits. An unpriced call is refused if a
+        limit in money applies.
         """
 
     def __init__(

@@ -387,6 +387,7 @@ class TaskAttempt(_message.Message):
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     APP_VERSION_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a redrive."""
@@ -412,6 +413,8 @@ class TaskAttempt(_message.Message):
     """Model calls whose price is unknown."""
     output_tokens: _builtins.float
     """The part of `tokens` that models generated."""
+    cached_tokens: _builtins.float
+    """The part of the other tokens that providers read from their prompt caches."""
     app_version: _builtins.str
     """The version of the app's code that ran it."""
     def __init__(
@@ -429,11 +432,12 @@ class TaskAttempt(_message.Message):
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
         output_tokens: _builtins.float = ...,
+        cached_tokens: _builtins.float = ...,
         app_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cached_tokens", b"cached_tokens", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -897,6 +901,7 @@ class AttemptInfo(_message.Message):
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     COST_USD_FIELD_NUMBER: _builtins.int
     UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a redrive."""
     instance_id: _builtins.str
@@ -921,6 +926,8 @@ class AttemptInfo(_message.Message):
     """Their cost in US dollars, without the unpriced calls."""
     unpriced_calls: _builtins.int
     """Model calls whose price is unknown."""
+    cached_tokens: _builtins.float
+    """The input tokens that providers read from their prompt caches."""
     def __init__(
         self,
         *,
@@ -936,10 +943,11 @@ class AttemptInfo(_message.Message):
         output_tokens: _builtins.float = ...,
         cost_usd: _builtins.float = ...,
         unpriced_calls: _builtins.int = ...,
+        cached_tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cached_tokens", b"cached_tokens", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -101,6 +101,7 @@ METRICS: dict[str, Metric] = {
         ("pool", "node"),
         ("gpt_requests_per_min", "/min", "sum", "Requests to the model provider."),
         ("gpt_tokens_per_min", "/min", "sum", "Prompt and completion tokens."),
+        ("gpt_cached_input_percent", "%", "mean", "Prompt tokens that the provider read from its prompt cache."),
         ("gpt_throttled_per_min", "/min", "sum", "Requests that the provider refused with HTTP 429."),
         ("gpt_errors_per_min", "/min", "sum", "Model requests that failed for another reason."),
         ("gpt_unattributed_per_min", "/min", "sum", "Model requests that were made, but charged to no task."),

@@ -72,6 +72,7 @@ def publish(task: Task) -> TaskInfo:
             is_over_quota=attempt.is_over_quota,
             tokens=attempt.tokens,
             output_tokens=attempt.output_tokens,
+            cached_tokens=attempt.cached_tokens,
             cost_usd=attempt.cost_usd,
             unpriced_calls=attempt.unpriced_calls,
         )
@@ -131,6 +132,7 @@ def for_list(task: TaskInfo) -> TaskInfo:
             is_over_quota=attempt.is_over_quota,
             tokens=attempt.tokens,
             output_tokens=attempt.output_tokens,
+            cached_tokens=attempt.cached_tokens,
             cost_usd=attempt.cost_usd,
             unpriced_calls=attempt.unpriced_calls,
         )

@@ -14,6 +14,7 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.records import TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
+from coordinator.features.tasks.cli.formatting import cached_share_text
 from coordinator.features.tasks.history import LogLine, shorten
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
@@ -132,10 +133,12 @@ async def _task(view: View) -> Context:
         return {"task": None}
     stages = await asyncio.gather(*(_stage(view, each) for each in records))
     is_whole = all(each.steps.end - each.steps.start == each.steps.length for each in stages)
+    attempts = [attempt for each in records for attempt in each.attempts]
     return {
         "task": records[-1],
         "stages": stages,
-        "attempts": [attempt for each in records for attempt in each.attempts],
+        "attempts": attempts,
+        "cached_share": cached_share_text(attempts),
         "axis": time_axis([row for each in stages for row in each.rows], view.now_ms, is_whole=is_whole),
     }
 

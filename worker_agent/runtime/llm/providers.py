@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from cachetools import LRUCache
 
+from coordinator.common.model.usage import Usage
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
@@ -63,7 +64,7 @@ class Providers:
             finally:
                 ended_s = time.perf_counter()
                 if reading.is_billable:  # Timeouts count. Refusals do not, or a failing provider would look fast.
-                    record("gpt_tokens_per_min", reading.usage().tokens)
+                    record_usage(reading.usage())
                     record("gpt_response_time", 1000 * (ended_s - started_s))
                     record("gpt_thinking_time", 1000 * ((reading.answered_at_s or ended_s) - started_s))
                 if reading.answered_at_s:
@@ -79,6 +80,14 @@ class Providers:
 def host_of(request: ModelRequest) -> str:
     """Return the name of the provider's host."""
     return urlsplit(request.url).hostname or ""
+
+
+def record_usage(usage: Usage) -> None:
+    """Record the tokens of a call. Its cached share is weighted by its input, so that short calls do not skew it."""
+    record("gpt_tokens_per_min", usage.tokens)
+    if usage.input_tokens:
+        cached_percent = 100 * usage.cached_tokens / usage.input_tokens
+        record("gpt_cached_input_percent", cached_percent, weight=round(usage.input_tokens))
 
 
 def record_rate_limit(headers: Mapping[str, str]) -> None:

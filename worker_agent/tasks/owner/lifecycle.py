@@ -97,6 +97,7 @@ def note_usage(task: Task, usage: AttemptUsage) -> None:
     task.output_tokens += usage.output_tokens - attempt.output_tokens
     attempt.tokens, attempt.output_tokens = usage.tokens, usage.output_tokens
     attempt.cost_usd, attempt.unpriced_calls = usage.cost_usd, usage.unpriced_calls
+    attempt.cached_tokens = usage.cached_tokens
 
 
 def note_progress(task: Task) -> None:

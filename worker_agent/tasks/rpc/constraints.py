@@ -78,7 +78,8 @@ def _confine_report(report: AttemptReport) -> None:
 
 def _check_write(write: AttemptWrite) -> None:
     _check_wait(write.result.wait)
-    _check_numbers(write.result.retry_after_s, write.usage.tokens, write.usage.output_tokens, write.usage.cost_usd)
+    usage = write.usage
+    _check_numbers(write.result.retry_after_s, usage.tokens, usage.output_tokens, usage.cached_tokens, usage.cost_usd)
 
 
 def _clamp(status: InstanceStatus) -> None:

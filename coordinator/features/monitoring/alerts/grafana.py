@@ -42,6 +42,7 @@ def dashboard() -> dict[str, Any]:
         _metrics("Network", "node", "network_receive_rate", "network_send_rate"),
         _metrics("Model latency", "pool", "gpt_response_time_p50", "gpt_response_time_p95", "gpt_thinking_time"),
         _metrics("Model tokens", "pool", "gpt_tokens_per_min"),
+        _metrics("Cached model input", "pool", "gpt_cached_input_percent"),
         _panel("Workers", {"{{state}}": "max by (state) (coordinator_nodes)"}),
         _metrics("Missed cron runs", "cluster", "cron_missed"),
         _metrics("Certificate expiry", "cluster", "certificate_days_left"),

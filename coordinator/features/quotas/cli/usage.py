@@ -10,7 +10,7 @@ from datetime import UTC, date, datetime, timedelta
 
 import click
 
-from coordinator.common.console.formatting import NOTHING, money
+from coordinator.common.console.formatting import NOTHING, money, percent
 from coordinator.common.console.output import RawOutput, join_sections
 from coordinator.common.console.session import Command, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, paragraph, table
@@ -50,7 +50,8 @@ def usage(
 ) -> None:
     """Show the tokens and money that model calls have used.
 
-    DAY is a UTC date or an age such as 7d. Whole days are counted, and kept for a year. INPUT includes CACHED.
+    DAY is a UTC date or an age such as 7d. Whole days are counted, and kept for a year. CACHED is the share
+    of INPUT that the provider read from its prompt cache.
 
     \b
     Examples:
@@ -72,8 +73,14 @@ def usage(
 
 def numbers(total: UsageTotal) -> list[str]:
     """Format the cells under NUMBER_TITLES."""
-    counts = (total.calls, total.input_tokens, total.cached_tokens, total.output_tokens)
-    return [*(f"{count:,}" for count in counts), money(total.cost_usd, total.unpriced_calls)]
+    cached_share = percent(total.cached_tokens / total.input_tokens) if total.input_tokens else NOTHING
+    return [
+        f"{total.calls:,}",
+        f"{total.input_tokens:,}",
+        cached_share,
+        f"{total.output_tokens:,}",
+        money(total.cost_usd, total.unpriced_calls),
+    ]
 
 
 def notes(total: UsageTotal) -> list[str]:

@@ -113,7 +113,7 @@ def call_usage_text(call: ModelCall) -> str:
     if call.is_cached:
         return "from the cache"
     usage = call.usage
-    cached = f" ({usage.cached_tokens:,.0f} cached)" if usage.cached_tokens else ""
+    cached = f" ({percent(usage.cached_tokens / usage.input_tokens)} cached)" if usage.cached_tokens else ""
     tokens = f"{usage.input_tokens:,.0f} input{cached} and {usage.output_tokens:,.0f} output tokens"
     price = "price unknown" if usage.cost_usd is None else money(usage.cost_usd)
     return f"{'about ' * usage.is_estimate}{tokens}, {price}"
@@ -125,11 +125,26 @@ def _call_details(call: ModelCall) -> list[tuple[str, str]]:
     return details + [each for each in (("reply", call.reply), ("error", call.error)) if each[1]]
 
 
+def cached_share_text(attempts: Sequence[records.AttemptInfo]) -> str:
+    """Format the share of the attempts' input that providers had cached, or return "" if they had no input."""
+    input_tokens = sum(each.tokens - each.output_tokens for each in attempts)
+    cached_tokens = sum(each.cached_tokens for each in attempts)
+    return percent(cached_tokens / input_tokens) if input_tokens > 0 else ""
+
+
 def _usage_text(attempts: Sequence[records.AttemptInfo]) -> str:
-    tokens, cost_usd = sum(each.tokens for each in attempts), sum(each.cost_usd for each in attempts)
+    tokens = sum(each.tokens for each in attempts)
+    cost_usd = sum(each.cost_usd for each in attempts)
+    if not tokens and not cost_usd:
+        return ""
     cost = money(cost_usd, sum(each.unpriced_calls for each in attempts))
-    is_partial = bool(attempts) and attempts[0].number > 1  # A record keeps only its latest attempts.
-    return f"{tokens:,.0f} tokens, cost {cost}{' in the attempts below' * is_partial}" if tokens or cost_usd else ""
+    text = f"{tokens:,.0f} tokens, cost {cost}"
+    cached_share = cached_share_text(attempts)
+    if cached_share:
+        text += f", {cached_share} of input cached"
+    if attempts[0].number > 1:  # A record keeps only its latest attempts.
+        text += " in the attempts below"
+    return text
 
 
 def attempt_name(entry: Step | LogLine) -> str:

@@ -95,7 +95,7 @@ def test_an_exhausted_budget_stops_it_until_a_turn_comes(client: ClusterClient, 
     wait_until(lambda: not directory_of(run), "the program is stopped", 2 * WAIT_S)
     (task,) = client.tasks.list(user=user, name="notes").tasks
     wait_until(lambda: "throttled by a quota" in client.tasks.handle(task.id).get().waiting_reason, "it waits")
-    assert TOKENS <= used_tokens(client, user) <= 10 * TOKENS
+    assert TOKENS <= used_tokens(client, user) <= 11 * TOKENS
     client.quotas.set("user", user, limits={"tokens_per_day": 1_000_000})
     assert tell(client, user, ask="hi")["messages"] == ["one"]
 

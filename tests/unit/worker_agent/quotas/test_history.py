@@ -71,7 +71,7 @@ def test_the_call_of_a_dead_worker_is_charged_once_and_forgotten() -> None:
 
 def test_a_budget_in_money() -> None:
     """It counts open calls and the smallest amounts, and refuses a call without a price."""
-    quota = Driver(cluster={"usd_per_day": 0.6})
+    quota = Driver(cluster={"usd_per_day": 0.55})
     call = start(quota)
     assert start(quota, "bob").limit_name == "usd_per_day"
     finish(quota, call, Usage(1, cost_usd=2e-8))

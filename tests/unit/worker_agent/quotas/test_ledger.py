@@ -20,6 +20,7 @@ from coordinator.api.v1.quota_pb2 import (
     ReserveQuota,
     SettleQuota,
 )
+from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.model import TOP_USERS_MAX
 from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent.quotas.account import DAY_MS, Account
@@ -81,6 +82,32 @@ def test_the_defaults_admit_a_long_conversation() -> None:
     for _ in range(200):
         assert quota.spend(200_000)
         quota.now_ms += 6_000
+
+
+def start_call(quota: Driver) -> QuotaDecision:
+    """Reserve a prompt of 1,000 tokens and a reply, at a dollar for 1,000 tokens."""
+    return quota.reserve(0, hold={"tokens": 5_096, "usd": 5.096}, usage=Usage(1_000, cost_usd=1).to_proto())
+
+
+@pytest.mark.parametrize(
+    ("limit", "amount", "calls"),
+    [("tokens_per_day", 40_000, 27), ("usd_per_month", 40, 27), ("tokens_per_day", 3_000, 2), ("usd_per_day", 3, 2)],
+)
+def test_a_budget_is_used_to_its_end(limit: str, amount: float, calls: int) -> None:
+    """Calls go on while their prompt fits, even if the budget is smaller than one reservation."""
+    quota = Driver(user={limit: amount})
+    used = SettleQuota(usage=Usage(1_000, output_tokens=500, cost_usd=1.5).to_proto())
+    for _ in range(calls):
+        decision = start_call(quota)
+        assert decision.allowed
+        quota.apply(decision.reservation_id, settle=used)
+    assert start_call(quota).limit_name == limit
+
+
+def test_no_call_starts_beside_one_that_may_overdraw() -> None:
+    """The room for a reply is held even where it does not fit."""
+    quota = Driver(user={"tokens_per_day": 8_000})
+    assert [start_call(quota).allowed for _ in range(3)] == [True, True, False]
 
 
 def test_a_refusal_says_exactly_when_to_retry() -> None:

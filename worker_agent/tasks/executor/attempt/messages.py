@@ -78,6 +78,7 @@ def with_model_usage(write: AttemptWrite, quotas: AttemptQuotas) -> AttemptWrite
     if quotas.tokens_charged or quotas.unpriced_calls or quotas.cost_usd:
         write.usage.tokens = quotas.tokens_charged
         write.usage.output_tokens = quotas.output_tokens
+        write.usage.cached_tokens = quotas.cached_tokens
         write.usage.cost_usd = quotas.cost_usd
         write.usage.unpriced_calls = quotas.unpriced_calls
     return write

@@ -115,7 +115,7 @@ async def test_caching_errors_name_the_argument(tester: AppTester, user: str, ca
 
 
 async def test_concurrent_calls_keep_their_replies_when_one_is_throttled(tester: AppTester, provider: Provider) -> None:
-    tester.token_budgets["ann"] = 250  # Two reservations at a time.
+    tester.token_budgets["ann"] = 200  # Two reservations at a time.
     with pytest.raises(Throttled):
         await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t")
     assert tester.tokens_used["ann"] == 2 * TOKENS

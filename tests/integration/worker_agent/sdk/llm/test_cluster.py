@@ -175,10 +175,13 @@ def test_cost_is_shown_exported_and_erased(cluster: LocalCluster, client: Cluste
 
 @pytest.mark.full
 def test_a_budget_in_money_refuses_dear_and_unpriced_calls(client: ClusterClient, provider: Provider) -> None:
-    client.quotas.set("user", "eve", limits={"usd_per_day": 1})
+    client.quotas.set("user", "eve", limits={"usd_per_day": 0.001})
     wait_until(lambda: client.quotas.usage("eve").accounts[0].limits.get("usd_per_day"), "the limit applies")
     provider.requests.clear()
-    for model, message in (("own", "usd_per_day of user 'eve' is 1, so 40.9"), ("nameless", "'nameless' is unknown")):
+    for model, message in (
+        ("own", "usd_per_day of user 'eve' is 0.001, so 0.00"),
+        ("nameless", "'nameless' is unknown"),
+    ):
         with pytest.raises(TaskFailed, match=message):
             client.tasks.submit("ask", {"request": {"messages": "hi", "model": model}}, user="eve").result(WAIT_S)
     assert not provider.requests

@@ -117,7 +117,7 @@ async def test_a_quota_refusal_interrupts_the_block(tasks: Tasks) -> None:
             await post(proxy, CHAT)
             await asyncio.Event().wait()
 
-    tasks.token_budgets["ann"] = 10
+    tasks.token_budgets["ann"] = 0
     with pytest.raises(Throttled, match="budget"):
         await tasks.call(handler)
 

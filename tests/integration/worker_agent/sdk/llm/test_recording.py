@@ -94,7 +94,7 @@ async def test_a_step_that_its_quota_interrupts_keeps_its_replies(tasks: Tasks, 
             for text in "ab":
                 client.post(f"{provider.url}/chat/completions", json=chat(text, False) | {"max_tokens": 50})
 
-    tasks.token_budgets["ann"] = 60
+    tasks.token_budgets["ann"] = 40
     with pytest.raises(Throttled):
         await tasks.call(lambda: current_context().step("agent", agent), task_id="t")
     tasks.token_budgets.clear()
