@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import dropwhile
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from pydantic import JsonValue, TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -19,7 +19,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.errors import NonDeterministic, OutcomeUnknown, PermanentError, StepTimeout, Suspended, Throttled
 from worker_agent.integrations.common import steps
-from worker_agent.integrations.common.approvals import Approver, ask_caller, decide
+from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
 from worker_agent.integrations.common.approvals import approved_by as approved_by
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.common.shell import make_shell
@@ -61,14 +61,21 @@ _REMEDY = "durable=False, sequential=True"
 _USAGE = TypeAdapter(RunUsage)
 
 _run_token = ContextVar("run_token", default="")
-_turn: ContextVar[tuple[str | None, TurnLog] | None] = ContextVar("turn", default=None)
-"""The innermost run that has a `History`: its id and its turn."""
+_turn: ContextVar[_RunTurn | None] = ContextVar("turn", default=None)
+"""That of the innermost run that has a `History`."""
 _transcript: ContextVar[_Reply | None] = ContextVar("transcript", default=None)
 """Set if the innermost run produces a thread's reply."""
 
 
+class _RunTurn(NamedTuple):
+    run_id: str | None
+    turn: TurnLog
+
+
 @dataclass
 class _Reply(ToolCallTracker):
+    """The part of a thread that one run produces."""
+
     files: Sequence[Json] = ()
     """The attachments, until the first model request."""
     is_speaking: bool = False
@@ -133,12 +140,15 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         if not self.in_durable_context:
             return await handler()
         token = await steps.draw_token(current_context(), f"{self.name}__run", _stable_digest(ctx.prompt))
-        adapter, run = Adapter(current_context()), partial(super().wrap_run, ctx, handler=handler)
+        adapter = Adapter(current_context())
+        run = partial(super().wrap_run, ctx, handler=handler)
         is_outermost = bool(adapter.ctx.thread) and not _run_token.get() and not adapter.step_name
         is_reply = self._streams and adapter.is_own_message(ctx.prompt) and ctx.agent and ctx.agent.output_type is str
         is_shown = is_outermost and (is_reply or self._emits_text or _turn_of(ctx))
         if is_outermost and is_reply and not _turn_of(ctx) and not ctx.messages:
-            ctx.messages[:] = await (history := History(adapter.ctx)).load()
+            # A thread's reply gets the conversation even if the application has passed none.
+            history = History(adapter.ctx)
+            ctx.messages[:] = await history.load()
             run = partial(history.wrap_run, ctx, handler=run)
         transcript = _Reply(adapter) if is_shown else None
         # In `replay_scope`, its instrumentation drops the spans of replayed steps.
@@ -151,35 +161,22 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     async def before_node_run(self, ctx: RunContext[Deps], *, node: Any) -> Any:
         if isinstance(node, CallToolsNode) and node.model_response.tool_calls:
             await _save_so_far(ctx)
-        if (transcript := _transcript.get()) and isinstance(node, CallToolsNode):
-            known = ctx.tool_manager.tools if ctx.tool_manager else None
-            outputs = {name for name, tool in (known or {}).items() if tool.tool_def.kind == "output"}
-            calls = [each for each in node.model_response.tool_calls if each.tool_name not in outputs]
-            if calls or transcript.has_draft:
-                await transcript.add_message(
-                    [ToolCall(e.tool_call_id, e.tool_name, e.args_as_json_str()) for e in calls]
-                )
+        transcript = _transcript.get()
+        if transcript and isinstance(node, CallToolsNode):
+            await _show_response(transcript, ctx, node.model_response)
         elif transcript and isinstance(node, ModelRequestNode) and not ctx.run_step and ctx.prompt is not None:
-            said, transcript.files = await transcript.adapter.thread_input()
-            if said and _turn_of(ctx):
-                # The system prompt must stay first.
-                *system, prompt = node.request.parts
-                ctx.messages += [parts.ModelRequest(system, run_id=ctx.run_id)] if system else []
-                ctx.messages += [parts.ModelResponse([parts.TextPart(each)], run_id=ctx.run_id) for each in said]
-                node.request.parts = [prompt]
+            await _add_thread_input(transcript, ctx, node.request)
         return await super().before_node_run(ctx, node=node)
 
     async def before_model_request(
         self, ctx: RunContext[Deps], request_context: ModelRequestContext
     ) -> ModelRequestContext:
         await _save_so_far(ctx)
-        if transcript := _transcript.get():
+        transcript = _transcript.get()
+        if transcript:
             await transcript.add_results(_results(ctx.messages) if transcript.open else {})
-            # These are stored only with the reply, or a file that the provider refuses would fail every later turn.
-            files, transcript.files = [*map(_user_content, transcript.files)], []
-            for part in ctx.messages[-1].parts if files else ():
-                if isinstance(part, parts.UserPromptPart) and isinstance(part.content, str):
-                    part.content, files = [*filter(None, [part.content]), *files], []
+            _attach_files(transcript, ctx.messages)
+            # A validator may reject the text, and then the user must not have seen it.
             is_checked = bool(getattr(ctx.agent, "_output_validators", ()))
             # If other code has requested a stream, that code decides what to emit.
             is_ours = self._emits_text or (self._streams and not request_context.streaming and not is_checked)
@@ -188,13 +185,16 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         return await super().before_model_request(ctx, request_context)
 
     async def after_model_request(self, ctx: RunContext[Deps], **call: Any) -> parts.ModelResponse:
-        if transcript := _transcript.get():
+        transcript = _transcript.get()
+        if transcript:
             transcript.is_speaking = False
         return await super().after_model_request(ctx, **call)
 
     def get_wrapper_model(self, model: Model) -> Model | None:
-        is_speaking = (transcript := _transcript.get()) and transcript.is_speaking and transcript.adapter.step_name
-        return _Streaming(model) if is_speaking and getattr(model, "stream_function", True) else None
+        transcript = _transcript.get()
+        is_speaking = transcript and transcript.is_speaking and transcript.adapter.step_name
+        can_stream = getattr(model, "stream_function", True)  # A FunctionModel may have none.
+        return _Streaming(model) if is_speaking and can_stream else None
 
     async def prepare_tools(self, ctx: RunContext[Deps], tool_defs: list[Any]) -> list[Any]:
         if self.in_durable_context and tool_defs and not any(each.durable is False for each in tool_defs):
@@ -204,21 +204,21 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     async def wrap_tool_execute(self, ctx: RunContext[Deps], **call: Any) -> Any:
         if not self.in_durable_context:
             return await super().wrap_tool_execute(ctx, **call)
-        context, tool = current_context(), call["tool_def"]
+        context = current_context()
+        tool = call["tool_def"]
         async with context.workspace() if _options(tool).get("workspace") else nullcontext(), steps.tool_call(context):
             if tool.durable is not False:
                 return await super().wrap_tool_execute(ctx, **call)
             with Adapter(context).acting_for_handler():
                 result = await super().wrap_tool_execute(ctx, **call)
-            if turn := _turn_of(ctx):
-                part = parts.ToolReturnPart("", result.return_value if isinstance(result, ToolReturn) else result)
-                await turn.report(
-                    {call["call"].tool_call_id: _dump([parts.ModelRequest([part])])[0]["parts"][0]["content"]}
-                )
+            turn = _turn_of(ctx)
+            if turn:
+                await turn.report({call["call"].tool_call_id: _stored_content(result)})
             return result
 
     async def on_tool_execute_error(self, ctx: RunContext[Deps], **call: Any) -> Any:
-        if transcript := _transcript.get():
+        transcript = _transcript.get()
+        if transcript:
             transcript.fail(call["call"].tool_call_id)
         return await super().on_tool_execute_error(ctx, **call)
 
@@ -227,9 +227,14 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     ) -> DeferredToolResults | None:
         if not (self.in_durable_context and self._approve and requests.approvals):
             return None
-        calls = [(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in requests.approvals]
+        calls = [PendingCall(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in requests.approvals]
         denials = await decide(
-            current_context(), self._approve, _run_token.get(), calls, _turn_of(ctx), _transcript.get()
+            current_context(),
+            calls,
+            approve=self._approve,
+            run=_run_token.get(),
+            turn=_turn_of(ctx),
+            transcript=_transcript.get(),
         )
         answers = zip(requests.approvals, denials, strict=True)
         return requests.build_results(
@@ -237,11 +242,59 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         )
 
     async def durable_sleep(self, seconds: float) -> None:
-        with Adapter(ctx := current_context()).acting_for_handler():
+        ctx = current_context()
+        with Adapter(ctx).acting_for_handler():
             await ctx.sleep(max(seconds, 0))
 
     def external_event_waiter(self) -> ExternalEventWaiter:
         return _Signals()
+
+
+async def _show_response(transcript: _Reply, run: RunContext[Any], response: parts.ModelResponse) -> None:
+    """Add a model's response to the thread. A call of an output tool is the run's result, and is left out."""
+    known = run.tool_manager.tools if run.tool_manager else None
+    output_tools = {name for name, tool in (known or {}).items() if tool.tool_def.kind == "output"}
+    calls = [
+        ToolCall(each.tool_call_id, each.tool_name, each.args_as_json_str())
+        for each in response.tool_calls
+        if each.tool_name not in output_tools
+    ]
+    if calls or transcript.has_draft:
+        await transcript.add_message(calls)
+
+
+async def _add_thread_input(transcript: _Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
+    """Put what the agent has said unprompted before the run's first request, and fetch the attachments."""
+    said, transcript.files = await transcript.adapter.thread_input()
+    if not said or not _turn_of(run):
+        return
+    *system, prompt = request.parts
+    if system:  # The system prompt must stay first.
+        run.messages.append(parts.ModelRequest(system, run_id=run.run_id))
+    run.messages += [parts.ModelResponse([parts.TextPart(each)], run_id=run.run_id) for each in said]
+    request.parts = [prompt]
+
+
+def _attach_files(transcript: _Reply, messages: Sequence[parts.ModelMessage]) -> None:
+    """Add the attachments to the user's prompt, after it has been saved.
+
+    They are stored only with the reply, or a file that the provider refuses would fail every later turn.
+    """
+    files = [_user_content(each) for each in transcript.files]
+    transcript.files = []
+    if not files:
+        return
+    for part in messages[-1].parts:
+        if isinstance(part, parts.UserPromptPart) and isinstance(part.content, str):
+            part.content = [part.content, *files] if part.content else files
+            return
+
+
+def _stored_content(result: Any) -> Any:
+    """Return a tool's result as the history stores it."""
+    value = result.return_value if isinstance(result, ToolReturn) else result
+    [request] = _dump([parts.ModelRequest([parts.ToolReturnPart("", value)])])
+    return request["parts"][0]["content"]
 
 
 async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStreamEvent]) -> None:
@@ -255,7 +308,9 @@ async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStre
 
 
 async def _emit(events: AsyncIterable[parts.AgentStreamEvent]) -> None:
-    transcript, adapter = _transcript.get(), Adapter(current_context()) if current_owner.get().context else None
+    """Read all events, and emit their text unless the run is outside a task, or is not the one that a thread shows."""
+    transcript = _transcript.get()
+    adapter = Adapter(current_context()) if current_owner.get().context else None
     if adapter and adapter.ctx.thread and not (transcript and transcript.is_speaking):
         adapter = None
     async for event in events:
@@ -303,7 +358,7 @@ class History(AbstractCapability[Any]):
 
     async def load(self) -> list[parts.ModelMessage]:
         """Return all messages, to pass as `message_history`."""
-        return parts.ModelMessagesTypeAdapter.validate_python((await self._log.read())[0])
+        return parts.ModelMessagesTypeAdapter.validate_python((await self._log.read()).messages)
 
     async def add(self, messages: Sequence[parts.ModelMessage]) -> None:
         """Add messages that do not come from a run with this capability.
@@ -321,19 +376,24 @@ class History(AbstractCapability[Any]):
         """See `AbstractCapability.wrap_run`."""
         if not Durability.from_run_context(ctx):
             raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
-        with steps.setting(_turn, (ctx.run_id, turn := TurnLog(self._log, _stable_digest(ctx.prompt)))):
+        turn = TurnLog(self._log, _stable_digest(ctx.prompt))
+        with steps.setting(_turn, _RunTurn(ctx.run_id, turn)):
             result = await handler()
         await turn.save(_dump(result.new_messages()), is_end=True)
         return result
 
 
 def _turn_of(run: RunContext[Any]) -> TurnLog | None:
-    return found[1] if (found := _turn.get()) and found[0] == run.run_id else None
+    """Return a run's own turn. A delegate inherits the variable, but must not write to that history."""
+    innermost = _turn.get()
+    return innermost.turn if innermost and innermost.run_id == run.run_id else None
 
 
 async def _save_so_far(run: RunContext[Any]) -> None:
-    if turn := _turn_of(run):
-        await turn.save(_dump(list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))))
+    turn = _turn_of(run)
+    if turn:
+        own_messages = list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))
+        await turn.save(_dump(own_messages))
 
 
 def _results(messages: Sequence[parts.ModelMessage]) -> Json:
@@ -376,10 +436,14 @@ def _answer_calls(messages: list[Json], results: Json) -> list[Json]:
 
 def _options(tool: Any) -> Json:
     """Return the step options of a tool or its definition."""
-    return dict((getattr(getattr(tool, "tool_def", tool), "metadata", None) or {}).get("step", {}))
+    definition = getattr(tool, "tool_def", tool)
+    metadata = getattr(definition, "metadata", None) or {}
+    return dict(metadata.get("step", {}))
 
 
 class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
+    """Runs each of Pydantic AI's durable operations as a step."""
+
     def __init__(self, agent_name: str, default_model_id: str | None, records_events: bool) -> None:
         config = durable.RoleBasedOperationConfig[dict[str, Any]](model={}, event={}, capability={}, tool={})
         super().__init__(agent_name=agent_name, default_model_id=default_model_id, config=config)
@@ -400,7 +464,8 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
         if isinstance(operation_id, durable.EventStreamHandlerId) and not self._records_events:
             return await body()  # The model's text arrives in the model's step, so `emit_text` ignores these.
         run = next((each for each in cache_key if isinstance(each, RunContext)), None)
-        place, has_run = _place(operation_id, run, cache_key), False
+        place = _place(operation_id, run, cache_key)
+        has_run = False
 
         async def call() -> object:
             nonlocal has_run
@@ -410,19 +475,24 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
         try:
             if run and isinstance(operation_id, durable.ToolsetCallToolId):
                 options = {key: each for key, each in _options(cache_key[-1]).items() if key != "workspace"}
-                return await _run_tool(Step(name, **options), place, call, run, _turn_of(run), _transcript.get())
+                return await _run_tool(
+                    Step(name, **options), call, place=place, run=run, turn=_turn_of(run), transcript=_transcript.get()
+                )
             if run and isinstance(operation_id, durable.ToolsetValidateToolArgumentsId):
-                return await _run_tool(name, place, call, run, None, None)
+                return await _run_tool(name, call, place=place, run=run, turn=None, transcript=None)
             has_effect = isinstance(operation_id, durable.CapabilityOperationId | durable.EventStreamHandlerId)
-            return await steps.run_step(current_context(), name, place, call, "tool" if has_effect else "model")
+            return await steps.run_step(
+                current_context(), name, call, place=place, role="tool" if has_effect else "model"
+            )
         finally:
             durable.record_durable_unit(executed=has_run)
 
 
 async def _run_tool(
     name: str | Step,
-    place: object,
     body: Callable[[], Awaitable[object]],
+    *,
+    place: object,
     run: RunContext[Any],
     turn: TurnLog | None,
     transcript: ToolCallTracker | None,
@@ -431,15 +501,18 @@ async def _run_tool(
     usage = run.usage
 
     async def call() -> object:
-        start, run.usage = copy(usage), copy(usage)  # Parallel tools must not count each other's usage.
+        start = copy(usage)
+        run.usage = copy(usage)  # Parallel tools must not count each other's usage.
         try:
             result = await body()
-            return [result, None if run.usage == start else _USAGE.dump_python(run.usage - start, mode="json")]
+            used = None if run.usage == start else _USAGE.dump_python(run.usage - start, mode="json")
+            return [result, used]
         finally:
             run.usage = usage
 
     def results(recorded: Any) -> Json:
-        match recorded[0]:
+        result, _ = recorded
+        match result:
             case {"kind": kind, "result": {"return_value": content, "metadata": _}} if kind != "tool_content_result":
                 return {str(run.tool_call_id): content}
             case {"result": content} | {"message": content}:
@@ -447,12 +520,21 @@ async def _run_tool(
         return {}
 
     def shown(recorded: Any) -> Json:
-        return results(recorded) if "result" in recorded[0] else dict.fromkeys(results(recorded), FAILED)
+        result, _ = recorded
+        return results(recorded) if "result" in result else dict.fromkeys(results(recorded), FAILED)
 
     shared = steps.Shared(run.deps, "deps", _REMEDY)
     try:
         result, used = await steps.run_tool(
-            current_context(), name, place, call, shared, turn, results, transcript, shown
+            current_context(),
+            name,
+            call,
+            place=place,
+            shared=shared,
+            turn=turn,
+            results=results,
+            transcript=transcript,
+            shown=shown,
         )
     except (OutcomeUnknown, StepTimeout) as error:
         raise ToolFailed(OUTCOME_UNKNOWN) from error
@@ -497,10 +579,12 @@ class _Signals(ExternalEventWaiter):
         ask: Callable[[str], Awaitable[JsonValue]],
         timeout: timedelta | None,  # noqa: ASYNC109
     ) -> JsonValue:
-        ctx, missing = current_context(), object()
-        signal = f"event-{(await steps.draw_token(ctx, 'external event', [_run_token.get(), name])).value[:16]}"
+        ctx = current_context()
+        missing = object()
+        token = await steps.draw_token(ctx, "external event", [_run_token.get(), name])
+        signal = f"event-{token.value[:16]}"
         answer: JsonValue = await steps.run_step(
-            ctx, "ask for external event", signal, lambda: ask(f"{ctx.task_id}/{signal}"), "tool"
+            ctx, "ask for external event", lambda: ask(f"{ctx.task_id}/{signal}"), place=signal, role="tool"
         )
         if answer is None:
             timeout_s = WAIT_S_MAX if timeout is None else timeout.total_seconds()

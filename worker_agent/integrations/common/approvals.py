@@ -29,6 +29,14 @@ class ApprovalRequest(NamedTuple):
     call_id: str
 
 
+class PendingCall(NamedTuple):
+    """A tool call that a framework has held back for an approval."""
+
+    call_id: str
+    tool: str
+    arguments: Any
+
+
 Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
 """Returns True to approve a call. Anything else denies it, and the model is given a string as the reason."""
 
@@ -64,22 +72,26 @@ async def together(calls: Iterable[Awaitable[T]]) -> list[T]:
 
 async def decide(
     ctx: Context,
+    calls: Sequence[PendingCall],
+    *,
     approve: Approver,
     run: str,
-    calls: Sequence[tuple[str, str, Any]],
     turn: TurnLog | None,
     transcript: ToolCallTracker | None,
 ) -> list[str | None]:
-    """Ask about all calls at once, each given as its id, tool and arguments. Return None or a denial for each."""
+    """Ask about all calls at once, and return None or a denial for each. `run` is the token of the agent's run."""
 
     async def ask(request: ApprovalRequest) -> str | None:
         with Adapter(ctx).acting_for_handler():
             answer = await approve(ctx, request)
-        if answer is not True and transcript:  # The reason may be another sender's, and only for the model.
+        if answer is True:
+            return None
+        if transcript:  # The reason may be another sender's, and only for the model.
             await transcript.deny(request.call_id, DENIED)
-        return None if answer is True else f"{DENIED} {answer if isinstance(answer, str) else ''}".strip()
+        reason = answer if isinstance(answer, str) else ""
+        return f"{DENIED} {reason}".strip()
 
-    ids = [call_id for call_id, _, _ in calls]
+    ids = [call.call_id for call in calls]
     if turn:
         await turn.report(dict.fromkeys(ids, UNANSWERED))
     requests = []
@@ -88,6 +100,6 @@ async def decide(
         requests.append(ApprovalRequest(f"approval-{token.value[:16]}", tool, arguments, call_id))
     with idle(ctx):
         denials = await together(map(ask, requests))
-    if turn:
+    if turn:  # An approved call is about to run, and may be cut off.
         await turn.report({call_id: denial or OUTCOME_UNKNOWN for call_id, denial in zip(ids, denials, strict=True)})
     return denials

@@ -77,51 +77,89 @@ def _shorten_prompts(message: Json) -> Json:
     return message | {"content": shorten_prompt(message["content"])} if is_prompt else message
 
 
+class Conversation(NamedTuple):
+    """What a log holds."""
+
+    messages: list[Any]
+    """Oldest first. The open tool calls of unfinished turns are given results."""
+    state: Json
+
+
+class _LogReader:
+    """Rebuilds the turns of a log from its entries."""
+
+    def __init__(self, log: MessageLog) -> None:
+        self._log = log
+        self.turns: dict[object, TurnLog | None] = {}
+        """In the order of their starts. None stands for the removal of the message before it."""
+        self.state: Json = {}
+        self._turn_ids_by_run: dict[str, str] = {}
+        self._pieces = defaultdict[str, list[str]](list)
+
+    def take(self, position: int, entry: Any) -> None:
+        """Apply the next entry."""
+        if isinstance(entry, dict) and "large" in entry:
+            text = "".join(self._pieces.pop(entry["large"], ()))
+            if not text:  # Its pieces were trimmed when the conversation was cleared.
+                return
+            entry = json.loads(text)
+        match entry:
+            case {"turn": str(turn_id)}:
+                self._take_for_turn(turn_id, entry)
+            case {"piece": str(text), "of": str(name)}:
+                self._pieces[name].append(text)
+            case {"pop": 1}:
+                self.turns[position] = None
+            case {"clear": 1}:
+                self.turns = {}
+                self.state = {}
+            case _:
+                raise PermanentError(f"state key {self._log.key!r} holds other data than messages; use another key")
+
+    def _take_for_turn(self, turn_id: str, entry: Json) -> None:
+        run = entry.get("run")
+        if run:
+            self.drop_unanswered(run)
+            self.turns[turn_id] = TurnLog(self._log)
+            self._turn_ids_by_run[run] = turn_id
+        turn = self.turns.get(turn_id)
+        if not turn:  # The conversation was cleared while the turn ran.
+            return
+        turn.load(entry)
+        for key, value in entry.get("state", {}).items():
+            self.state.pop(key, None)  # Changes overlap, so keep them in the order in which they were made.
+            self.state[key] = value
+
+    def drop_unanswered(self, run: str) -> None:
+        """Forget a run's earlier turn if the model has not answered it, because the run is starting again."""
+        turn_id = self._turn_ids_by_run.get(run)
+        turn = self.turns.get(turn_id)
+        if turn and turn.is_unanswered:
+            del self.turns[turn_id]
+
+
 class MessageLog:
     """Stores messages as JSON."""
 
     def __init__(self, ctx: Context, key: str, form: Format) -> None:
         self.adapter = Adapter(ctx)
         own_key = self.adapter.history_key(key)
-        self.key, self._is_kept = own_key or key, own_key is not None
+        self.key = own_key or key
+        self._is_kept = own_key is not None
+        """False for a task that must leave no history."""
         self.form = form
         self._counts = _turn_counts.setdefault(ctx, Counter())
 
-    async def read(self) -> tuple[list[Any], Json]:
-        """Return all messages, oldest first, and the state. Open tool calls of unfinished turns are given results."""
-        turns: dict[object, TurnLog | None] = {}
-        by_run: dict[str, str] = {}
-        state: Json = {}
-        pieces = defaultdict[str, list[str]](list)
+    async def read(self) -> Conversation:
+        """Return the whole conversation."""
+        reader = _LogReader(self)
+        entries = await self.adapter.ctx.state.entries(self.key) if self._is_kept else ()
+        for position, entry in enumerate(entries):
+            reader.take(position, entry)
+        reader.drop_unanswered(self.next_run())
 
-        def drop_unanswered(run: str) -> None:
-            if (turn := turns.get(by_run.get(run))) and turn.is_unanswered:
-                del turns[by_run[run]]
-
-        for position, entry in enumerate(await self.adapter.ctx.state.entries(self.key) if self._is_kept else ()):
-            if isinstance(entry, dict) and "large" in entry:
-                entry = json.loads("".join(pieces.pop(entry["large"], ())) or '{"turn": ""}')
-            match entry:
-                case {"turn": str(name)}:
-                    if run := entry.get("run"):
-                        drop_unanswered(run)
-                        turns[name], by_run[run] = TurnLog(self), name
-                    if turn := turns.get(name):  # Or else the conversation was cleared while the turn ran.
-                        turn.load(entry)
-                        for key, value in entry.get("state", {}).items():
-                            state.pop(key, None)
-                            state[key] = value
-                case {"piece": str(text), "of": str(name)}:
-                    pieces[name].append(text)
-                case {"pop": 1}:
-                    turns[position] = None
-                case {"clear": 1}:
-                    turns, state = {}, {}
-                case _:
-                    raise PermanentError(f"state key {self.key!r} holds other data than messages; use another key")
-        drop_unanswered(self.next_run())
         messages: list[Json] = []
-        for turn in turns.values():
+        for turn in reader.turns.values():
             if turn is None:
                 del messages[-1:]
                 continue
@@ -129,12 +167,13 @@ class MessageLog:
             messages += map(_shorten_prompts, turn.messages) if is_shortened else turn.messages
             if not turn.has_ended:
                 messages += self.form.answer(messages, turn.results)
-        return messages, state
+        return Conversation(messages, reader.state)
 
     def next_run(self, *, begins: bool = False) -> str:
         """Return the "run" field for this task's next turn: the task's id and the turn's number."""
         run = f"{self.adapter.ctx.task_id}/{self._counts[self.key]}"
-        self._counts[self.key] += begins
+        if begins:
+            self._counts[self.key] += 1
         return run
 
     async def pop(self) -> None:
@@ -150,7 +189,8 @@ class MessageLog:
 
     async def write(self, name: str, place: object, make_entry: Callable[[], Json]) -> Any:
         """Store an entry in a step of its own. Return the turn that it names."""
-        if step := self.adapter.step_name:
+        step = self.adapter.step_name
+        if step:
             raise PermanentError(
                 f"step {step!r} changes the conversation {self.key!r}; do that outside the step{step_hint.get()}"
             )
@@ -158,7 +198,8 @@ class MessageLog:
 
         async def body() -> Any:
             nonlocal appends
-            appends = await self.prepare(entry := make_entry())
+            entry = make_entry()
+            appends = await self.prepare(entry)
             return entry.get("turn")
 
         return await self.adapter.step(name, [self.key, place], body, role="bookkeeping", appends=lambda _: appends)
@@ -167,7 +208,8 @@ class MessageLog:
         """Return what the running step must append to store an entry. A large one is sent ahead in pieces."""
         if not self._is_kept:
             return {}
-        if len(text := json.dumps(entry)) > PIECE_CHARS_MAX:
+        text = json.dumps(entry)
+        if len(text) > PIECE_CHARS_MAX:
             name = uuid4().hex
             for number, start in enumerate(range(0, len(text), PIECE_CHARS_MAX)):
                 piece = {"piece": text[start : start + PIECE_CHARS_MAX], "of": name}
@@ -198,22 +240,24 @@ class TurnLog:
 
     async def save(self, messages: list[Json], *, is_end: bool = False) -> None:
         """Store all messages of the turn so far, unless they are stored already."""
-        pairs = enumerate(zip(self.messages, messages, strict=False))
-        at = next((index for index, (old, new) in pairs if old != new), min(len(self.messages), len(messages)))
+        at = _common_length(self.messages, messages)
         if self.id and not is_end and at == len(self.messages) == len(messages):
             return
         content = self.log.form.content_field
 
         def without_content(part: Json, call_id: str) -> Json:
-            is_stored = content in part and self.results.get(call_id, ...) == part[content]
-            return {key: part[key] for key in part if key != content} | {"is_stored": True} if is_stored else part
+            is_stored = content in part and call_id in self.results and self.results[call_id] == part[content]
+            if not is_stored:
+                return part
+            return {key: value for key, value in part.items() if key != content} | {"is_stored": True}
 
         added = [self.log.form.edit_results(each, without_content) for each in messages[at:]]
         entry = self._entry({"at": at, "add": added, "is_end": is_end})
         if not self.id:
             entry["run"] = self.log.next_run(begins=True)
         self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry)
-        self.messages, self.results = list(messages), {}
+        self.messages = list(messages)
+        self.results = {}
 
     async def report(self, results: Json) -> None:
         """Store the results of tool calls, by call id, in a step of their own."""
@@ -237,10 +281,23 @@ class TurnLog:
         self.results |= entry.get("results", {})
         if "add" in entry:
             self.messages[entry["at"] :] = [self.log.form.edit_results(each, with_content) for each in entry["add"]]
-            self.results, self.has_ended = {}, entry["is_end"]
+            self.results = {}
+            self.has_ended = entry["is_end"]
 
     def _entry(self, fields: Json) -> Json:
         # The last entry has the whole state, because a tool that was cancelled may not have stored its part.
-        old, self.saved_state = {} if fields.get("is_end") else self.saved_state, self.state()
-        state = {key: value for key, value in self.saved_state.items() if old.get(key) != value}
-        return {"turn": self.id or uuid4().hex[:16], **fields, **({"state": state} if state else {})}
+        old_state = {} if fields.get("is_end") else self.saved_state
+        self.saved_state = self.state()
+        changed = {key: value for key, value in self.saved_state.items() if old_state.get(key) != value}
+        entry = {"turn": self.id or uuid4().hex[:16], **fields}
+        if changed:
+            entry["state"] = changed
+        return entry
+
+
+def _common_length(old: list[Json], new: list[Json]) -> int:
+    """Return how many messages at the start of two lists are equal."""
+    for index, (old_message, new_message) in enumerate(zip(old, new, strict=False)):
+        if old_message != new_message:
+            return index
+    return min(len(old), len(new))

@@ -42,7 +42,7 @@ def snapshot(root: object) -> Snapshot:
     parts: Snapshot = {}
     seen: set[int] = set()
     found: list[tuple[tuple[Any, ...], Any]] = [((), root)]
-    for path, value in found:
+    for path, value in found:  # The list grows on the way.
         parts[path] = value
         if id(value) in seen:
             continue
@@ -60,10 +60,18 @@ def snapshot(root: object) -> Snapshot:
 
 def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
     """Return the outermost slots in which two snapshots differ, and whether each still holds the same object."""
-    paths = (each for each in (*after, *before) if not _is_same(before.get(each, _MISSING), after.get(each, _MISSING)))
-    slots = dict.fromkeys(tuple(takewhile(lambda part: type(part) is str, each)) for each in paths)
-    outermost = (each for each in slots if not any(each[:length] in slots for length in range(len(each))))
-    return {each: before.get(each) is after.get(each) for each in outermost}
+    slots: dict[Slot, None] = {}
+    for path in (*after, *before):
+        if not _is_same(before.get(path, _MISSING), after.get(path, _MISSING)):
+            # A slot ends where the path enters a list or a set, or has a key that is not a string.
+            slots[tuple(takewhile(lambda part: type(part) is str, path))] = None
+    outermost = (slot for slot in slots if not any(slot[:length] in slots for length in range(len(slot))))
+    return {slot: before.get(slot) is after.get(slot) for slot in outermost}
+
+
+def slot_of(change: Change) -> Slot:
+    """Return the slot that a change concerns."""
+    return tuple(change[0])
 
 
 def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[Slot]]:
@@ -74,12 +82,14 @@ def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[
     changes: list[Change] = []
     refused = []
     for slot, is_in_place in slots.items():
-        if (value := reduce(_child, slot, root)) is _MISSING:
+        value = _value_at(root, slot)
+        if value is _MISSING:
             changes.append([slot, False, None])
             continue
         try:
             codec = _codec(_hint(root, slot))
-            restored = codec.validate_json(text := codec.dump_json([value], round_trip=True, warnings=False))
+            text = codec.dump_json([value], round_trip=True, warnings=False)
+            restored = codec.validate_json(text)
             with suppress(ValueError):  # Arrays and tables do not compare to a truth value.
                 if restored != [value]:
                     raise TypeError
@@ -93,17 +103,21 @@ def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[
 def apply(root: object, change: Change) -> None:
     """Repeat a change, unless its slot's owner is gone. Raises ValueError if the value does not fit its annotation."""
     slot, is_in_place, text = change
-    old, owner = reduce(_child, slot, root), reduce(_child, slot[:-1], root)
+    old = _value_at(root, slot)
+    owner = _value_at(root, slot[:-1])
     if owner is _MISSING or owner is None:
         return
     if text is None:
         if old is not _MISSING:
-            owner.pop(slot[-1]) if isinstance(owner, dict) else delattr(owner, slot[-1])
+            _remove(owner, slot[-1])
         return
     [value] = _codec(_hint(root, slot)).validate_json(text)
-    if is_in_place and isinstance(old, list | deque | bytearray | dict | set):
+    if is_in_place and isinstance(old, dict | set):
         old.clear()
-        old.update(value) if isinstance(old, dict | set) else old.extend(value)
+        old.update(value)
+    elif is_in_place and isinstance(old, list | deque | bytearray):
+        old.clear()
+        old.extend(value)
     elif isinstance(owner, dict):
         owner[slot[-1]] = value
     else:
@@ -112,17 +126,22 @@ def apply(root: object, change: Change) -> None:
 
 def is_data(root: object, slot: Slot) -> bool:
     """Return whether a slot is public, and not inside an object of a plain class, which other tasks may share."""
-    owners = (reduce(_child, slot[:length], root) for length in range(1, len(slot)))
-    return not any(each.startswith("_") for each in slot) and all(isinstance(x, dict) or _is_record(x) for x in owners)
+    if any(name.startswith("_") for name in slot):
+        return False
+    owners = (_value_at(root, slot[:length]) for length in range(1, len(slot)))
+    return all(isinstance(owner, dict) or _is_record(owner) for owner in owners)
 
 
 def unfillable_slot(root: object) -> Slot | None:
     """Return an attribute that is an empty container for values without a JSON form. Only a tool would fill it."""
     is_own = _is_record(root) or is_app_class(type(root), "")  # type: ignore[arg-type]
-    for name, value in _attributes(root).items() if is_own else ():
+    if not is_own:
+        return None
+    for name, value in _attributes(root).items():
         if isinstance(value, list | dict | set) and not value and not name.startswith("_"):
             try:
-                if get_origin(hint := _hint(root, (name,))) in (list, dict, set):
+                hint = _hint(root, (name,))
+                if get_origin(hint) in (list, dict, set):
                     _codec(hint)
             except pydantic.PydanticSchemaGenerationError:
                 return (name,)
@@ -151,6 +170,17 @@ def _is_record(value: object) -> bool:
 
 def _package(kind: type) -> str:
     return kind.__module__.partition(".")[0]
+
+
+def _value_at(root: object, slot: Sequence[str]) -> Any:
+    return reduce(_child, slot, root)
+
+
+def _remove(owner: Any, name: str) -> None:
+    if isinstance(owner, dict):
+        del owner[name]
+    else:
+        delattr(owner, name)
 
 
 def _child(owner: Any, name: str) -> Any:
@@ -182,7 +212,8 @@ def _field_hint(kind: Any, name: str) -> Any:
     if name in getattr(kind, "__pydantic_fields__", ()):
         return kind.__pydantic_fields__[name].rebuild_annotation()
     for base in getattr(kind, "__mro__", ()):
-        if name in (hints := inspect.get_annotations(base)):
+        hints = inspect.get_annotations(base)
+        if name in hints:
             # The other fields are left alone, because they may name types that only a type checker imports.
             holder = SimpleNamespace(__annotations__={name: hints[name]})
             with suppress(NameError, AttributeError, TypeError):

@@ -43,10 +43,13 @@ class _ToolGroup:
     idle: dict[object, int] = field(default_factory=dict)
     """For each running tool, how many `idle` blocks it is in: waits for a person, or delayed failures."""
     waiters: list[asyncio.Event] = field(default_factory=list)
-    applied: Counter[object] = field(default_factory=Counter)
-    """For each slot of the tools' shared object, the number of its last change. The key None has the highest number."""
+    finished: int = 0
+    """The highest number of a finished tool. Tools are numbered in the order in which they first finished."""
+    changed_by: Counter[object] = field(default_factory=Counter)
+    """For each slot of the tools' shared object, the number of the last tool that has changed it."""
 
     def update(self) -> None:
+        """Let the delayed failures be raised, if no tool is busy."""
         while self.waiters and all(self.idle.values()):
             self.waiters.pop().set()
 
@@ -88,14 +91,16 @@ async def draw_token(ctx: Context, name: str, place: object) -> RecordedNonce:
     async def draw() -> str:
         return drawn
 
-    return RecordedNonce(value := await Adapter(ctx).step(name, place, draw, role="bookkeeping"), value == drawn)
+    value = await Adapter(ctx).step(name, place, draw, role="bookkeeping")
+    return RecordedNonce(value, is_new=value == drawn)
 
 
 async def run_step(
     ctx: Context,
     name: str | Step,
-    place: object,
     body: Callable[[], Awaitable[Any]],
+    *,
+    place: object,
     role: Literal["tool", "model", "bookkeeping"],
     appends: Callable[[Any], Appends] | None = None,
     events: Callable[[Any], Events] | None = None,
@@ -118,8 +123,9 @@ async def run_step(
 async def run_tool(
     ctx: Context,
     name: str | Step,
-    place: object,
     body: Callable[[], Awaitable[Any]],
+    *,
+    place: object,
     shared: Shared,
     turn: TurnLog | None,
     results: Callable[[Any], Json],
@@ -132,28 +138,35 @@ async def run_tool(
         results: Turns what `body` has returned into the argument of `TurnLog.report`.
         shown: Turns it into the argument of `ToolCallTracker.entries`.
     """
-    applied, before = _scope(ctx).applied, None
-    appends: Appends | None = None
+    group = _scope(ctx)
+    before: snapshot.Snapshot | None = None
+    appends: Appends = {}
+    has_run = False
     hint = (
         f". A tool is a step, unless you make it async and declare it with {shared.remedy}. "
         "It then runs again in every replay, so put its other effects in current_context().step"
     )
 
     async def run() -> Any:
-        nonlocal before, appends
-        before = before or snapshot.snapshot(shared.value)
+        nonlocal before, appends, has_run
+        before = before or snapshot.snapshot(shared.value)  # A retry of the step also records its first try's changes.
         with setting(step_hint, hint):
             result = await body()
         slots = snapshot.changed_slots(before, snapshot.snapshot(shared.value))
         changes, refused = snapshot.describe(shared.value, slots)
-        applied[None] = number = applied[None] + 1
-        appends = await turn.prepare(results(result)) if turn else {}
+        group.finished += 1
+        number = group.finished
+        if turn:
+            appends = await turn.prepare(results(result))
+        has_run = True
         return [result, changes, refused, number]
 
     def events(recorded: Any) -> Events:
-        return transcript.entries(shown(recorded[0])) if transcript else ()
+        result, *_ = recorded
+        return transcript.entries(shown(result)) if transcript else ()
 
-    result, changes, refused, number = await run_step(ctx, name, place, run, "tool", lambda _: appends or {}, events)
+    recorded = await run_step(ctx, name, run, place=place, role="tool", appends=lambda _: appends, events=events)
+    result, changes, refused, number = recorded
     if transcript:
         transcript.close(shown(result))
     if turn:
@@ -161,26 +174,29 @@ async def run_tool(
     if refused:  # The framework might show a tool's error to the model and go on.
         problem = f"got a value without a JSON form during {getattr(name, 'name', name)!r}"
         Adapter(ctx).fail(PermanentError(shared.refusal(refused[0], problem)))
-    applied[None] = max(applied[None], number)
+    group.finished = max(group.finished, number)
     for change in changes:
         # Skip changes that a later tool has overwritten. A large result can be recorded after that tool's.
-        if applied[slot := (id(shared.value), *change[0])] < number:
-            applied[slot] = number
-            if appends is None:
+        slot = (id(shared.value), *snapshot.slot_of(change))
+        if group.changed_by[slot] < number:
+            group.changed_by[slot] = number
+            if not has_run:
                 snapshot.apply(shared.value, change)
     return result
 
 
 def check_shared(ctx: Context, shared: Shared) -> None:
     """Fail the task if the annotations of the shared object show that tools will add what cannot be recorded."""
-    if slot := snapshot.unfillable_slot(shared.value):
+    slot = snapshot.unfillable_slot(shared.value)
+    if slot:
         Adapter(ctx).fail(PermanentError(shared.refusal(slot, "is declared to collect values without a JSON form")))
 
 
 @asynccontextmanager
 async def tool_call(ctx: Context) -> AsyncIterator[None]:
     """Wrap the call of a tool, whether or not it is a step. Failures of concurrent tools wait for its end."""
-    scope, tool = _scope(ctx), object()
+    scope = _scope(ctx)
+    tool = object()
     scope.idle[tool] = 0
     try:
         with setting(_tools, (*_tools.get(), tool)):
@@ -194,7 +210,8 @@ async def tool_call(ctx: Context) -> AsyncIterator[None]:
 @contextmanager
 def idle(ctx: Context) -> Iterator[None]:
     """Mark the enclosing tools as idle during the block, so that failures of other tools do not wait for them."""
-    scope, tools = _scope(ctx), _tools.get()
+    scope = _scope(ctx)
+    tools = _tools.get()
 
     def count(change: int) -> None:
         for tool in scope.idle.keys() & tools:
@@ -220,12 +237,14 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 @asynccontextmanager
 async def _holding_failure(ctx: Context) -> AsyncIterator[None]:
+    """Delay an exception from the block until the concurrent tools have ended or are idle."""
     try:
         yield
     except (Exception, Throttled):
         for _ in range(START_ITERATIONS):
             await asyncio.sleep(0)
-        _scope(ctx).waiters.append(alone := asyncio.Event())
+        alone = asyncio.Event()
+        _scope(ctx).waiters.append(alone)
         with idle(ctx):
             await alone.wait()
         raise

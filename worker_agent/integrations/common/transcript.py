@@ -36,17 +36,20 @@ class ToolCallTracker:
 
     def entries(self, results: Mapping[str, Any]) -> Events:
         """Return the thread events for those of `results`, by call id, that are not stored yet."""
-        return [
-            result_entry(call_id, TOOL_FAILED, is_error=True)
-            if has_raised or results[call_id] is FAILED
-            else result_entry(call_id, results[call_id])
-            for call_id, has_raised in self.open.items()
-            if call_id in results
-        ]
+        events = []
+        for call_id, has_raised in self.open.items():
+            if call_id not in results:
+                continue
+            if has_raised or results[call_id] is FAILED:  # An exception's text is for the model, not the user.
+                events.append(result_entry(call_id, TOOL_FAILED, is_error=True))
+            else:
+                events.append(result_entry(call_id, results[call_id]))
+        return events
 
     async def add_results(self, results: Mapping[str, Any]) -> None:
         """Store the events from `entries` in a step of their own."""
-        if entries := self.entries(results):
+        entries = self.entries(results)
+        if entries:
             await self.adapter.show("show tool results", None, entries)
             self.close(results)
 

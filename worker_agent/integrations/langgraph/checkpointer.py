@@ -36,7 +36,7 @@ from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.run import current_run, graph_owner
 from worker_agent.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.integrations.langgraph.storage import LOGS, Stored, change, current_adapter, recall
-from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, ThreadIndex
+from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, ThreadIndex, WriteInfo
 from worker_agent.sdk.adapter import block_on
 
 _walked: ContextVar[ThreadIndex | None] = ContextVar("walked thread", default=None)
@@ -53,7 +53,8 @@ class Checkpointer(BaseCheckpointSaver[int]):
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that `config` names, or else the latest one."""
         thread_id, namespace = address_of(config)
-        thread, wanted = await _read(thread_id), get_checkpoint_id(config)
+        thread = await _read(thread_id)
+        wanted = get_checkpoint_id(config)
         row = thread.checkpoints.get((namespace, wanted)) if wanted else thread.latest.get(namespace)
         return self._tuple(thread_id, thread, row) if row else None
 
@@ -66,23 +67,23 @@ class Checkpointer(BaseCheckpointSaver[int]):
         limit: int | None = None,
     ) -> AsyncIterator[CheckpointTuple]:
         """Yield the checkpoints of a thread, or of all the user's threads, newest first."""
-        address, count = (config or {}).get("configurable", {}), 0
-        for thread_id in [address_of(config)[0]] if config else await _ids():
+        address = (config or {}).get("configurable", {})
+        thread_ids = [address_of(config)[0]] if config else await _ids()
+        count = 0
+        for thread_id in thread_ids:
             thread = await _read(thread_id)
-            rows = [*thread.checkpoints.values()]
-            if before and (end := get_checkpoint_id(before)):
-                ids = [row.id for row in rows]
-                rows = rows[: ids.index(end)] if end in ids else [row for row in rows if row.id < end]
-            for row in reversed(rows):
+            for row in reversed(_checkpoints_before(thread, get_checkpoint_id(before) if before else None)):
                 if address.get("checkpoint_ns") not in (None, row.namespace):
                     continue
-                if (address.get("checkpoint_id") or row.id) != row.id:
+                if address.get("checkpoint_id") not in (None, "", row.id):
                     continue
                 metadata = self._load(thread, row.refs[METADATA])
-                if all(metadata.get(key) == value for key, value in (filter or {}).items()):
-                    if limit is not None and (count := count + 1) > limit:
-                        return
-                    yield self._tuple(thread_id, thread, row)
+                if any(metadata.get(key) != value for key, value in (filter or {}).items()):
+                    continue
+                if limit is not None and count >= limit:
+                    return
+                count += 1
+                yield self._tuple(thread_id, thread, row)
 
     async def aput(
         self,
@@ -93,9 +94,12 @@ class Checkpointer(BaseCheckpointSaver[int]):
     ) -> RunnableConfig:
         """Store a checkpoint. It shares the unchanged channels with its parent."""
         thread_id, namespace = address_of(config)
-        thread, parent_id = await _read(thread_id), get_checkpoint_id(config)
-        refs, transcripts = {}, []
-        if parent := thread.checkpoints.get((namespace, parent_id or "")):
+        thread = await _read(thread_id)
+        parent_id = get_checkpoint_id(config)
+        parent = thread.checkpoints.get((namespace, parent_id or ""))
+        refs = {}
+        transcripts = []
+        if parent:
             old = self._load(thread, parent.refs[CHECKPOINT])["channel_versions"]
             same = (name for name, version in checkpoint["channel_versions"].items() if old.get(name) == version)
             refs = {name: parent.refs[name] for name in same if name in parent.refs and name not in new_versions}
@@ -105,14 +109,14 @@ class Checkpointer(BaseCheckpointSaver[int]):
                     VALUE: self._dump(thread, [[each.seq, each.message_id, each.value] for each in value.entries])
                 }
                 info = [value.base, value.parent_transcript_id]
-                transcripts.append(Row("transcript", namespace, value.transcript_id, info, entries))
+                transcripts.append(Row("transcript", namespace, id=value.transcript_id, info=info, refs=entries))
                 refs[name] = self._dump(thread, _TranscriptRef(value.transcript_id, value.head))
             elif name not in refs:
                 refs[name] = self._dump(thread, value)
         refs[CHECKPOINT] = self._dump(thread, {**checkpoint, "channel_values": {}})
         refs[METADATA] = self._dump(thread, get_checkpoint_metadata(config, metadata))
-        row = Row("checkpoint", namespace, checkpoint["id"], [parent_id], refs)
-        await _write(thread_id, thread, [row, *transcripts], graph_owner(namespace))
+        row = Row("checkpoint", namespace, id=checkpoint["id"], info=[parent_id], refs=refs)
+        await _write(thread_id, thread, [row, *transcripts], finished=graph_owner(namespace))
         return config_of(thread_id, namespace, row.id)
 
     async def aput_writes(
@@ -120,38 +124,39 @@ class Checkpointer(BaseCheckpointSaver[int]):
     ) -> None:
         """Store what one node has written since a checkpoint."""
         thread_id, namespace = address_of(config)
-        thread, checkpoint_id = await _read(thread_id), config["configurable"]["checkpoint_id"]
-        rows = [
-            Row(
-                "write",
-                namespace,
-                checkpoint_id,
-                [task_path, task_id, WRITES_IDX_MAP.get(channel, index), channel],
-                {VALUE: self._dump(thread, value)},
-            )
-            for index, (channel, value) in enumerate(writes)
-        ]
+        thread = await _read(thread_id)
+        checkpoint_id = config["configurable"]["checkpoint_id"]
+        rows = []
+        for index, (channel, value) in enumerate(writes):
+            info = WriteInfo(task_path, task_id, position=WRITES_IDX_MAP.get(channel, index), channel=channel)
+            refs = {VALUE: self._dump(thread, value)}
+            rows.append(Row("write", namespace, id=checkpoint_id, info=list(info), refs=refs))
         channels = {channel for channel, _ in writes}
         # LangGraph would take a failed node that has written something for a finished one.
         is_unfinished = INTERRUPT in channels or (ERROR in channels and ERROR_SOURCE_NODE not in channels)
-        if is_unfinished and (run := current_run.get()):
+        run = current_run.get()
+        if is_unfinished and run:
             run.hold(rows)
         elif rows:
-            await _write(thread_id, thread, rows, "" if ERROR in channels or channels == {RESUME} else task_id)
-        elif run := current_run.get():
+            has_finished = ERROR not in channels and channels != {RESUME}
+            await _write(thread_id, thread, rows, finished=task_id if has_finished else "")
+        elif run:
             run.noted[task_id].set()
 
     async def aget_transcript(self, *, config: RunnableConfig, ref: _TranscriptRef) -> _Transcript:
         """Return the messages of a `TranscriptChannel`."""
         thread_id, namespace = address_of(config)
-        thread, transcript_id, head = await _read(thread_id), ref.transcript_id, ref.head
+        thread = await _read(thread_id)
+        transcript_id = ref.transcript_id
+        head = ref.head
         entries: list[_TranscriptEntry] = []
         has_later_entries = False
         while rows := thread.find("transcript", namespace, transcript_id):
             found = [_TranscriptEntry(*each) for row in rows for each in self._load(thread, row.refs[VALUE])]
             has_later_entries |= transcript_id == ref.transcript_id and any(each.seq > head for each in found)
             entries[:0] = [each for each in found if each.seq <= head]
-            head, transcript_id = min(head, rows[0].info[0]), rows[0].info[1]
+            base, transcript_id = rows[0].info  # It continues its parent transcript from `base`.
+            head = min(head, base)
         return _Transcript(ref.transcript_id, entries, has_later_entries)
 
     async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Any:
@@ -199,8 +204,11 @@ class Checkpointer(BaseCheckpointSaver[int]):
         for row in thread.latest.values():
             kept.append(row)
             deltas = set(self._load(thread, row.refs[METADATA]).get("counters_since_delta_snapshot", ()))
-            while (deltas := deltas - row.refs.keys()) and (row.namespace, row.info[0]) in thread.checkpoints:
-                kept.append(row := thread.checkpoints[row.namespace, row.info[0]])
+            deltas -= row.refs.keys()  # Those with a snapshot here need no ancestor.
+            while deltas and (row.namespace, row.parent_id) in thread.checkpoints:
+                row = thread.checkpoints[row.namespace, row.parent_id]
+                kept.append(row)
+                deltas -= row.refs.keys()
         return kept
 
     def _dump(self, thread: ThreadIndex, value: Any) -> Ref:
@@ -211,13 +219,18 @@ class Checkpointer(BaseCheckpointSaver[int]):
 
     def _tuple(self, thread_id: str, thread: ThreadIndex, row: Row) -> CheckpointTuple:
         values = {name: self._load(thread, ref) for name, ref in row.refs.items()}
-        checkpoint, metadata = values.pop(CHECKPOINT), values.pop(METADATA)
+        checkpoint = values.pop(CHECKPOINT)
+        metadata = values.pop(METADATA)
+        writes = [
+            (each.write.task_id, each.write.channel, self._load(thread, each.refs[VALUE]))
+            for each in thread.writes(row)
+        ]
         return CheckpointTuple(
-            config_of(thread_id, row.namespace, row.id),
-            checkpoint | {"channel_values": values},
-            metadata,
-            config_of(thread_id, row.namespace, row.info[0]) if row.info[0] else None,
-            [(each.info[1], each.info[3], self._load(thread, each.refs[VALUE])) for each in thread.writes(row)],
+            config=config_of(thread_id, row.namespace, row.id),
+            checkpoint=checkpoint | {"channel_values": values},
+            metadata=metadata,
+            parent_config=config_of(thread_id, row.namespace, row.parent_id) if row.parent_id else None,
+            pending_writes=writes,
         )
 
     # The blocking forms, for plain handlers and nodes
@@ -275,7 +288,8 @@ def address_of(config: RunnableConfig) -> tuple[str, str]:
     """Return the thread and the namespace that a config names."""
     address = config.get("configurable", {})
     if "thread_id" not in address:
-        address = address | {"thread_id": thread.id if (thread := current_adapter().ctx.thread) else "default"}
+        thread = current_adapter().ctx.thread
+        address = address | {"thread_id": thread.id if thread else "default"}
     return str(address["thread_id"]), address.get("checkpoint_ns") or ""
 
 
@@ -284,25 +298,37 @@ def config_of(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableCon
     return {"configurable": {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}
 
 
+def _checkpoints_before(thread: ThreadIndex, end_id: str | None) -> list[Row]:
+    """Return a thread's checkpoints, oldest first. Their ids are compared only if `end_id` is not among them."""
+    rows = list(thread.checkpoints.values())
+    if not end_id:
+        return rows
+    ids = [row.id for row in rows]
+    return rows[: ids.index(end_id)] if end_id in ids else [row for row in rows if row.id < end_id]
+
+
 async def _ids() -> list[str]:
     adapter = current_adapter()
-    if not (prefix := adapter.history_key(LOGS)):
+    prefix = adapter.history_key(LOGS)
+    if not prefix:
         return []
     return [key.removeprefix(prefix) for key in await adapter.read(LOGS, partial(adapter.live.keys, prefix))]
 
 
 async def _read(thread_id: str) -> ThreadIndex:
-    if (run := current_run.get()) and run.stored.id == thread_id:
+    run = current_run.get()
+    if run and run.stored.id == thread_id:
         return run.thread
     return _walked.get() or await recall(thread_id)
 
 
-async def _write(thread_id: str, thread: ThreadIndex, rows: list[Row], finished: str) -> None:
+async def _write(thread_id: str, thread: ThreadIndex, rows: list[Row], *, finished: str) -> None:
     def with_pieces(stored: Stored) -> list[Row]:
         stored.thread.pieces.known |= thread.pieces.known
         return rows
 
-    if not (run := current_run.get()):
+    run = current_run.get()
+    if not run:
         await change("langgraph put", thread_id, None, with_pieces)
     elif run.stored.id == thread_id:
         await run.record(rows, finished)
@@ -324,7 +350,8 @@ async def _keep(thread_id: str, select: Callable[[ThreadIndex], list[Row]]) -> N
 
     def rewrite(stored: Stored) -> list[Row] | None:
         thread = stored.thread
-        if len(kept := {(row.namespace, row.id) for row in select(thread)}) == len(thread.checkpoints):
+        kept = {(row.namespace, row.id) for row in select(thread)}
+        if len(kept) == len(thread.checkpoints):
             return None
         recent = {id(row) for row in thread.since(thread.latest[""])} if "" in thread.latest else set()
 

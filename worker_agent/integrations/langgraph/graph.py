@@ -32,7 +32,7 @@ from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.approvals import together
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
-from worker_agent.integrations.langgraph.run import GraphRun, current_run, run_marker
+from worker_agent.integrations.langgraph.run import GraphRun, OpenInterrupt, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
 from worker_agent.integrations.langgraph.storage import Stored, change, current_adapter, load
 from worker_agent.integrations.langgraph.store import Store
@@ -153,7 +153,8 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         async def source() -> AsyncGenerator[Any]:
             yield await update(config, supersteps)
 
-        run = await self._begin(config := self._addressed(config), supersteps)
+        config = self._addressed(config)
+        run = await self._begin(config, supersteps)
         run.is_atomic = True
         return cast(RunnableConfig, [result async for result in run.follow(source, is_streaming=False)][-1])
 
@@ -180,15 +181,18 @@ class _Durable(Pregel[Any, Any, Any, Any]):
 
     async def _begin(self, config: RunnableConfig, input: Any, asked_by: str = "") -> GraphRun:
         """Return the run that an earlier attempt began here, or a new one. `asked_by` is the run that it resumes."""
-        adapter, thread_id = current_adapter(), config["configurable"]["thread_id"]
+        adapter = current_adapter()
+        thread_id = config["configurable"]["thread_id"]
         _lift_thread_limit()
-        if step := adapter.step_name:
+        step = adapter.step_name
+        if step:
             raise InvalidRequest(
                 f"step {step!r} calls a durable graph, which records itself; call it outside the step{step_hint.get()}"
             )
 
         def take(stored: Stored) -> list[Row] | None:
-            run_id, latest = digest([adapter.ctx.task_id, adapter.ctx.idempotency_key]), stored.thread.run
+            run_id = digest([adapter.ctx.task_id, adapter.ctx.idempotency_key])
+            latest = stored.thread.run
             if latest and latest.id == run_id:
                 return None
             if asked_by and not (latest and latest.id == asked_by):
@@ -202,31 +206,35 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         return GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
 
     async def _call(
-        self, source: Source, input: Any, config: RunnableConfig | None, is_streaming: bool
+        self, source: Source, input: Any, config: RunnableConfig | None, *, is_streaming: bool
     ) -> AsyncGenerator[Any]:
-        config, asked_by = self._addressed(config), ""
+        """Yield the chunks of a run, and of another one after each round of interrupts."""
+        config = self._addressed(config)
+        asked_by = ""
         while True:
             run = await self._begin(config, input, asked_by)
             if run.adapter.ctx.thread:
                 # A handler that reads the stream decides what to emit.
                 run.transcript = ThreadEventBuilder(run.adapter, self, self.emits_text and not is_streaming)
                 input = await with_thread_input(run.adapter, input)
-            async with aclosing(
-                run.follow(partial(self._continue, source, run, input, config), is_streaming)
-            ) as chunks:
+            remaining = partial(self._continue, source, run, input, config)
+            async with aclosing(run.follow(remaining, is_streaming=is_streaming)) as chunks:
                 async for chunk in chunks:
                     yield chunk
             if not self.waits or not run.interrupts:
                 return
-            config, input, asked_by = _at_latest(config), Command(resume=await _ask(run, self.senders)), run.id
+            config = _at_latest(config)
+            input = Command(resume=await _ask(run, self.senders))
+            asked_by = run.id
 
     async def _continue(self, source: Source, run: GraphRun, input: Any, config: RunnableConfig) -> AsyncGenerator[Any]:
         """Run the graph, without the part of its input that an earlier attempt has stored."""
         rows = [row for row in run.resumed_rows if not row.namespace]
         if any(row.kind == "checkpoint" for row in rows):
             is_answer = isinstance(input, Command) and input.resume is not None
-            input, config = Command(resume=input.resume) if is_answer else None, _at_latest(config)
-        elif isinstance(input, Command) and any(row.kind == "write" and row.info[1] == NULL_TASK_ID for row in rows):
+            input = Command(resume=input.resume) if is_answer else None
+            config = _at_latest(config)
+        elif isinstance(input, Command) and any(_is_commands_write(row) for row in rows):
             input = None if input.resume is None else Command(resume=input.resume)
         if isinstance(input, Command) and input.resume is not None and not _is_by_id(input.resume):
             input = await self._answer_by_id(run, input, config)
@@ -236,11 +244,11 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         await run.join_tool_calls()
         if _is_interrupted(run):
             state = await self.aget_state(_at_latest(config))
-            run.interrupts = [(each.id, each.value, _calls(run, each)) for each in state.interrupts]
+            run.interrupts = [OpenInterrupt(each.id, each.value, _calls(run, each)) for each in state.interrupts]
 
     async def _answer_by_id(self, run: GraphRun, input: Command[Any], config: RunnableConfig) -> Command[Any] | None:
         """Address a resume value without an id to the pending interrupt, or a retry could give it to the next one."""
-        if any(row.kind == "checkpoint" and not row.namespace for row in run.resumed_rows):
+        if any(row.is_root_checkpoint for row in run.resumed_rows):
             return None
         pending = (await self.aget_state(config)).interrupts
         if len(pending) == 1:
@@ -252,7 +260,8 @@ class _WatchedRuntime(Runtime[Any]):
     """Tells the run which node or tool call writes each custom chunk."""
 
     def merge(self, other: Runtime[Any]) -> Runtime[Any]:
-        merged, run = super().merge(other), current_run.get()
+        merged = super().merge(other)
+        run = current_run.get()
         assert run is not None
 
         def write(payload: Any) -> None:
@@ -265,23 +274,35 @@ class _WatchedRuntime(Runtime[Any]):
 async def _ask(run: GraphRun, senders: Senders) -> dict[str, Any]:
     """Wait for the answers to a run's interrupts. Each has its own signal, so a repeated answer does no harm."""
 
-    async def ask(name: str, value: Any, calls: list[Any]) -> tuple[str, Any]:
-        actions = _actions(value)
-        prompt = "\n\n".join(str(each.get("description", "")) for each in actions) or to_plain(value)
-        prompt = prompt if isinstance(prompt, str) else json.dumps(prompt, ensure_ascii=False)
-        if not (selected := await run.adapter.approval(name, [*map(shown_call, calls)], senders, prompt)):
-            raise PermanentError(f"nobody has answered interrupt {name} for a year")
-        if not actions or not isinstance(answer := selected.value, bool | str):
-            return name, selected.value
-        decision = {"type": "approve"} if answer is True else {"type": "reject", "message": answer or ""}
-        return name, {"decisions": [decision] * len(actions)} if "action_requests" in value else decision
+    async def ask(interrupt: OpenInterrupt) -> tuple[str, Any]:
+        calls = [shown_call(each) for each in interrupt.tool_calls]
+        selected = await run.adapter.approval(interrupt.id, calls, senders, _prompt(interrupt.value))
+        if not selected:
+            raise PermanentError(f"nobody has answered interrupt {interrupt.id} for a year")
+        return interrupt.id, _resume_value(interrupt.value, selected.value)
 
-    answers = dict[str, Any]()
-    for name, value, _ in run.interrupts:
-        await run.adapter.ctx.emit({"signal": name, "interrupt": to_plain(value)})
+    for interrupt in run.interrupts:
+        await run.adapter.ctx.emit({"signal": interrupt.id, "interrupt": to_plain(interrupt.value)})
+    answers: dict[str, Any] = {}
     for start in range(0, len(run.interrupts), WAITS_MAX):
-        answers.update(await together(ask(*each) for each in run.interrupts[start : start + WAITS_MAX]))
+        answers.update(await together(map(ask, run.interrupts[start : start + WAITS_MAX])))
     return answers
+
+
+def _prompt(question: Any) -> str:
+    """Return the text that the user sees for an interrupt's value."""
+    descriptions = "\n\n".join(str(each.get("description", "")) for each in _actions(question))
+    prompt = descriptions or to_plain(question)
+    return prompt if isinstance(prompt, str) else json.dumps(prompt, ensure_ascii=False)
+
+
+def _resume_value(question: Any, answer: Any) -> Any:
+    """Turn a plain yes, no or reason into the decisions that LangChain's middleware expects. Pass anything else on."""
+    actions = _actions(question)
+    if not actions or not isinstance(answer, bool | str):
+        return answer
+    decision = {"type": "approve"} if answer is True else {"type": "reject", "message": answer or ""}
+    return {"decisions": [decision] * len(actions)} if "action_requests" in question else decision
 
 
 def _actions(value: Any) -> list[Any]:
@@ -304,14 +325,20 @@ def _calls(run: GraphRun, interrupt: Any) -> list[Any]:
     return [each for each in run.transcript.calls if (each["name"], each["args"]) in asked]
 
 
+def _is_commands_write(row: Row) -> bool:
+    """Return whether a row stores a part of an input `Command`, which belongs to no LangGraph task."""
+    return row.kind == "write" and row.write.task_id == NULL_TASK_ID
+
+
 def _is_interrupted(run: GraphRun) -> bool:
     latest = run.thread.latest.get("")
-    return latest is not None and any(row.info[3] == INTERRUPT for row in run.thread.writes(latest))
+    return latest is not None and any(row.write.channel == INTERRUPT for row in run.thread.writes(latest))
 
 
 def _lift_thread_limit() -> None:
     """Remove the thread limit of asyncio's executor (CPUs + 4), where LangGraph runs synchronous nodes."""
-    if (loop := asyncio.get_running_loop()) not in _unlimited_loops:
+    loop = asyncio.get_running_loop()
+    if loop not in _unlimited_loops:
         _unlimited_loops.add(loop)
         loop.set_default_executor(ThreadPoolExecutor(sys.maxsize, "node"))
 

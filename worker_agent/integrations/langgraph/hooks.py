@@ -43,7 +43,8 @@ def install() -> None:
 
 
 async def _aenter(loop: Any, enter: Callable[..., Any]) -> Any:
-    if run := current_run.get():
+    run = current_run.get()
+    if run:
         loop.config["configurable"][_IS_NOTED] = bool(loop.checkpointer) and loop.durability != "exit"
         await prepare(run, loop)
         # With durability="sync", LangGraph awaits this even in a subgraph that has no checkpointer.
@@ -59,7 +60,8 @@ async def _aenter(loop: Any, enter: Callable[..., Any]) -> Any:
 
 
 def _enter(loop: Any, enter: Callable[..., Any]) -> Any:
-    if (run := current_run.get()) and not asyncio._get_running_loop():
+    run = current_run.get()
+    if run and not asyncio._get_running_loop():
         block_on(prepare(run, loop))
     return enter(loop)
 
@@ -69,14 +71,17 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
 
     LangGraph records the result only after this function returns, so the node runs in an asyncio task of its own.
     """
-    if not (run := current_run.get()) or asyncio.get_running_loop() is not run.loop:
+    run = current_run.get()
+    if not run or asyncio.get_running_loop() is not run.loop:
         return await function(task, *args, **options)
-    settings, result = task.config["configurable"], run.loop.create_future()
+    settings = task.config["configurable"]
+    result = run.loop.create_future()
+    is_called = task.path[-1] is True  # It is a @task, and its caller awaits it.
     *_, checkpoint_id = settings[CONFIG_KEY_CHECKPOINT_MAP].values()
     if run.task_ids.get((checkpoint_id, task_path_str(task.path)), task.id) != task.id:
         refuse(run, f"has recorded another task, or other edges, where the graph now runs {task.name!r}")
 
-    is_own = "|" not in settings["checkpoint_ns"] and task.name != START and task.path[-1] is not True
+    is_own = "|" not in settings["checkpoint_ns"] and task.name != START and not is_called
     node = GraphNode(run.transcript, task) if run.transcript and is_own else None
 
     async def work() -> None:
@@ -89,7 +94,8 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
             if settings.get(_IS_NOTED):
                 await run.noted[task.id].wait()
 
-    run.nodes[working := asyncio.create_task(work())] = checkpoint_id
+    working = asyncio.create_task(work())
+    run.nodes[working] = checkpoint_id
     working.add_done_callback(run.nodes.pop)
     try:
         await asyncio.wait([working, result], return_when=asyncio.FIRST_COMPLETED)
@@ -101,6 +107,6 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
         return (result if result.done() else working).result()
     except (Exception, Throttled) as error:
         # LangGraph would cancel the other nodes, and do so again in each of the many attempts during an outage.
-        if task.path[-1] is not True and (isinstance(error, Throttled) or find_outage(error)):
+        if not is_called and (isinstance(error, Throttled) or find_outage(error)):
             await asyncio.wait([working, *(each for each, at in run.nodes.items() if at == checkpoint_id)])
         raise

@@ -38,14 +38,18 @@ class Pieces:
 
     def add(self, typed: tuple[str, bytes]) -> Ref:
         """Store a serialized value."""
-        depth, data = 0, bytes(typed[1])
+        type_name, serialized = typed
+        data = bytes(serialized)
+        depth = 0
         while len(data) > INLINE_BYTES_MAX:
             hashes = []
             for piece in _cut_hashes(data) if depth else _cut(data):
-                hashes.append(key := hashlib.blake2b(piece, digest_size=HASH_BYTES, salt=bytes([depth])).digest())
+                key = hashlib.blake2b(piece, digest_size=HASH_BYTES, salt=bytes([depth])).digest()
+                hashes.append(key)
                 self.known.setdefault(key, piece)
-            depth, data = depth + 1, b"".join(hashes)
-        return Ref(typed[0], depth, data)
+            data = b"".join(hashes)
+            depth += 1
+        return Ref(type_name, depth, data)
 
     def get(self, ref: Ref) -> tuple[str, bytes]:
         """Return a serialized value. Raises KeyError if a piece is missing."""

@@ -30,7 +30,7 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import Suspended
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
-from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, pack, unpack
+from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
 from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.replay.scopes import step_hint
@@ -40,7 +40,8 @@ current_run: ContextVar[GraphRun | None] = ContextVar("graph run", default=None)
 
 DRAIN_ITERATIONS = 24
 """Event-loop iterations within which a chunk passes through the queues of LangGraph and LangChain."""
-_TUPLE, _EXCEPTION = "__tuple__", "__exception__"
+_TUPLE = "__tuple__"
+_EXCEPTION = "__exception__"
 _MARK_DEPTH_MAX = 4
 _STEP_HINT = (
     ". The step is the whole graph, so only the handler can do this. "
@@ -53,6 +54,15 @@ class _Chunk(NamedTuple):
     ref: Ref
     owners: frozenset[str]
     """The chunk is noted when any of these finishes. See `owners_of`."""
+
+
+class OpenInterrupt(NamedTuple):
+    """A question at which a run has ended."""
+
+    id: str
+    value: Any
+    tool_calls: list[Any]
+    """Those that it is about."""
 
 
 class GraphRun:
@@ -70,8 +80,7 @@ class GraphRun:
         self.resumed_rows = self.thread.since(markers[0]) if markers else []
         """The rows that earlier attempts have stored for this run."""
         self.has_replayed_chunks = False
-        self.interrupts: list[tuple[str, Any, list[Any]]] = []
-        """The ids, values and tool calls of the interrupts at which the run has ended."""
+        self.interrupts: list[OpenInterrupt] = []
         self.asking: dict[str, Any] = {}
         """The tool calls that have raised interrupts, by interrupt id."""
         self.transcript: ThreadEventBuilder | None = None
@@ -85,14 +94,17 @@ class GraphRun:
         self.noted = defaultdict[str, asyncio.Event](asyncio.Event)
         """By owner, an event that is set once its end is recorded."""
         self._version = stored.version
-        self._logged_pieces, self._noted_pieces = set(stored.pieces), set(stored.pieces)
+        self._logged_pieces = set(stored.pieces)
+        self._noted_pieces = set(stored.pieces)
         self._queue: asyncio.Queue[tuple[Any] | None] = asyncio.Queue()
+        """Each chunk in a tuple, because a chunk may be None, and then None for the end."""
         self._count = 0
         self._notes = 0
         self._writing: asyncio.Future[None] | None = None
         self._chunks: list[_Chunk] = []
         """The chunks that are not in a note yet."""
         self._custom: deque[tuple[Any, frozenset[str]]] = deque()
+        """The payloads and owners of the custom chunks that have been written, but have not come out yet."""
         self._held: list[Row] = []
         self._kept_output: list[int] = []
         self._kept_files: list[Any] = []
@@ -101,6 +113,7 @@ class GraphRun:
         self._is_streaming = False
         self._is_between_steps = False
         self._is_pulling = asyncio.Event()
+        """Clear while the graph's stream is not read, because the handler has not caught up."""
         self._has_ended = False
 
     def dump(self, value: Any) -> Ref:
@@ -116,7 +129,7 @@ class GraphRun:
 
     # The handler's side
 
-    async def follow(self, source: Callable[[], AsyncGenerator[Any]], is_streaming: bool) -> AsyncGenerator[Any]:
+    async def follow(self, source: Callable[[], AsyncGenerator[Any]], *, is_streaming: bool) -> AsyncGenerator[Any]:
         """Yield the noted chunks, and then those of `source`, which is called only if the run is unfinished."""
         self._is_streaming = is_streaming
         for _, ref in await self._read_notes():
@@ -136,25 +149,28 @@ class GraphRun:
             producer.result()
         except GeneratorExit:
             if not self._has_ended:
-                await self._note_rest([Row("run", "", self.id, ["", False] if self.nodes else [], {})])
+                await self._note_rest([run_end(self.id, is_clean=not self.nodes)])
             raise
         finally:
             self._has_ended = True
             with suppress(ValueError):  # No note may wait for the handler any longer.
                 while True:
                     self._queue.task_done()
-            for each in (tasks := [producer, *self.nodes]):
+            tasks = [producer, *self.nodes]
+            for each in tasks:
                 each.cancel()
             await asyncio.gather(*tasks, *filter(None, [self._writing]), return_exceptions=True)
 
     async def _read_notes(self) -> list[Any]:
         """Return the chunks to replay, with their numbers."""
         chunks: list[Any] = []
-        for text in (texts := await self.adapter.notes(self.id)):
+        texts = await self.adapter.notes(self.id)
+        for text in texts:
             _, pieces, note = unpack(json.loads(text))
             self.thread.pieces.known |= pieces
             self._noted_pieces.update(pieces)
-            self._count, self._notes = note["count"], self._notes + 1
+            self._count = note["count"]
+            self._notes += 1
             self._kept_output += note["output"]
             self._kept_files += note.get("files", ())
             # Replay the chunks of unfinished nodes only if the handler has recorded later calls, which may depend on
@@ -162,7 +178,8 @@ class GraphRun:
             if not note.get("is_rest") or (text is texts[-1] and self.adapter.is_replaying):
                 chunks += note["chunks"]
             if "interrupts" in note:
-                self.interrupts, self._has_ended = self.load(Ref(*note["interrupts"])), True
+                self.interrupts = [OpenInterrupt(*each) for each in self.load(Ref(*note["interrupts"]))]
+                self._has_ended = True
         return sorted(chunks)
 
     # The graph's side
@@ -175,7 +192,7 @@ class GraphRun:
         if not self.thread.run or self.thread.run.id != self.id:
             raise self.stored.changed("by another task since this one was stopped")
         # An earlier attempt stopped reading the stream, which released the thread.
-        if not (self.thread.run.info and self.thread.run.info[0]):
+        if not self.thread.run.hold.holder:
             await self.record([run_marker(self.id)])
         current_run.set(self)
         step_hint.set(_STEP_HINT)
@@ -193,10 +210,13 @@ class GraphRun:
             await self._writing
         if await self.stored.read() != self._version:
             raise self.stored.changed("by something else while the graph was running")
-        chunks_left, self._chunks, self._has_ended = self._chunks, [], True
+        chunks_left = self._chunks
+        self._chunks = []
+        self._has_ended = True
         # An update does not tell whether the nodes before it were cut off.
-        end = Row("run", "", self.id, ["", False] if self.is_atomic else [], {})
-        await self._note("end", [*self._held, end], chunks_left, self._take_output(""), self.dump(self.interrupts))
+        rows = [*self._held, run_end(self.id, is_clean=not self.is_atomic)]
+        interrupts = self.dump([list(each) for each in self.interrupts])
+        await self._note("end", rows, chunks=chunks_left, output=self._take_output(""), interrupts=interrupts)
 
     async def join_tool_calls(self) -> None:
         """Wait for the tool calls that a ToolNode has left running, because another one has raised."""
@@ -220,6 +240,7 @@ class GraphRun:
             self._is_pulling.set()
 
     def _owners(self, chunk: Any) -> frozenset[str]:
+        """Return who has produced a chunk. Its shape depends on the stream's modes, its version and `subgraphs`."""
         match chunk:
             case {"event": _, "metadata": Mapping() as metadata}:
                 return owners_of(metadata)
@@ -229,8 +250,11 @@ class GraphRun:
                 namespace = ()
             case payload:
                 namespace = ()
-        if self._custom and any(self._custom[0][0] is each for each in (payload, chunk)):
-            return self._custom.popleft()[1]
+        if self._custom:
+            custom_payload, owners = self._custom[0]
+            if custom_payload is payload or custom_payload is chunk:
+                self._custom.popleft()
+                return owners
         for each in (payload, chunk):
             match each:
                 case (_, {"langgraph_checkpoint_ns": _} as metadata):
@@ -260,41 +284,50 @@ class GraphRun:
         # A checkpoint also records the file changes, or it could be stored before the note that has them.
         files = await self.adapter.changed_files() if finished else []
         if self._is_streaming and finished:
-            turns = 0
-            while turns < DRAIN_ITERATIONS:
-                turns = turns + 1 if self._is_pulling.is_set() else 0
-                await self._is_pulling.wait()
-                await asyncio.sleep(0)
-        if not (self.transcript and (node := self.transcript.nodes.get(finished))):
-            await self._record(rows, finished, files, events)
+            await self._let_chunks_arrive()
+        node = self.transcript.nodes.get(finished) if self.transcript else None
+        if not self.transcript or not node:
+            await self._record(rows, finished, files=files, events=events)
             return
         async with self.transcript.lock:
-            if (events := await node.show()) and self._is_streaming and not self._has_ended:
+            events = await node.show()
+            if events and self._is_streaming and not self._has_ended:
                 await self._queue.join()  # What the handler emits belongs to the node's message.
-            await self._record(rows, finished, files, events)
+            await self._record(rows, finished, files=files, events=events)
             del self.transcript.nodes[finished]
 
-    async def _record(self, rows: list[Row], finished: str, files: list[Any], events: Events) -> None:
+    async def _let_chunks_arrive(self) -> None:
+        """Wait until the graph's stream has been read for DRAIN_ITERATIONS without a pause."""
+        iterations = 0
+        while iterations < DRAIN_ITERATIONS:
+            iterations = iterations + 1 if self._is_pulling.is_set() else 0
+            await self._is_pulling.wait()
+            await asyncio.sleep(0)
+
+    async def _record(self, rows: list[Row], finished: str, *, files: list[Any], events: Events) -> None:
         if self._has_ended:  # The handler has stopped reading, and LangGraph reports the nodes that it cancels.
             return
         final = [chunk for chunk in self._chunks if finished in chunk.owners]
         self._chunks = [chunk for chunk in self._chunks if finished not in chunk.owners]
         output = self._take_output(finished) if finished else []
-        await self._note(rows[0].kind, rows, final, output, files=files, is_progress=bool(finished), events=events)
+        await self._note(
+            rows[0].kind, rows, chunks=final, output=output, files=files, is_progress=bool(finished), events=events
+        )
         self.noted[finished].set()
-        if self._is_streaming and _is_root_checkpoint(rows[0]):
+        if self._is_streaming and rows[0].is_root_checkpoint:
             await self._queue.join()
             self._is_between_steps = True
 
     async def _note_rest(self, rows: list[Row]) -> None:
         self._has_ended = True
         with suppress(Exception, Suspended):  # Then the attempt fails anyway, or has ended.
-            await self._note("end", rows, self._chunks, [], is_rest=True, is_progress=False)
+            await self._note("end", rows, chunks=self._chunks, output=[], is_rest=True, is_progress=False)
 
     async def _note(
         self,
         name: str,
         rows: list[Row],
+        *,
         chunks: list[_Chunk],
         output: list[int],
         interrupts: Ref | None = None,
@@ -302,26 +335,33 @@ class GraphRun:
         events: Events = (),
         **more: Any,
     ) -> None:
+        """Write a note with some chunks and the fields `more`. The same write adds `rows` to the thread's log."""
         note = {"count": self._count, "chunks": [[each.number, list(each.ref)] for each in chunks], "output": output}
         refs = [each.ref for each in chunks]
         if interrupts:
             note["interrupts"] = list(interrupts)
             refs.append(interrupts)
-        self._noted_pieces.update(pieces := self.thread.pieces.needed_by(refs, self._noted_pieces))
+        pieces = self.thread.pieces.needed_by(refs, self._noted_pieces)
+        self._noted_pieces.update(pieces)
         text = json.dumps(pack([], pieces, note | more))
-        previous, number, self._notes = self._writing, self._notes, self._notes + 1
+        previous = self._writing
+        number = self._notes
+        self._notes += 1
 
         async def write() -> None:
             if previous:  # A note may use the pieces of earlier ones.
                 await previous
-            entries = [await self.stored.entry(self._version, rows, self._logged_pieces)] if rows else []
-            if entries and not self.stored.key:
-                await self.stored.append(entries[0])
-            appends = {self.stored.key: entries} if self.stored.key else {}
+            entry = await self.stored.entry(self._version, rows, self._logged_pieces) if rows else None
+            appends = {}
+            if self.stored.key:
+                appends[self.stored.key] = [list(entry)] if entry else []
+            elif entry:  # The log is in the journal too.
+                await self.stored.append(entry)
             await self.adapter.note(
                 self.id, number, f"langgraph {name}", text, appends, is_progress=is_progress, events=events
             )
-            self._version = entries[0][1] if entries else self._version
+            if entry:
+                self._version = entry.version
 
         self._writing = asyncio.create_task(write())
         await asyncio.shield(self._writing)
@@ -330,7 +370,7 @@ class GraphRun:
 def run_marker(run_id: str) -> Row:
     """Return the row with which a run of this task locks its LangGraph thread; see storage.py."""
     adapter = current_adapter()
-    return Row("run", "", run_id, [adapter.ctx.task_id, adapter.is_serial], {})
+    return Row("run", namespace="", id=run_id, info=list(RunInfo(adapter.ctx.task_id, adapter.is_serial)), refs={})
 
 
 def graph_owner(namespace: str) -> str:
@@ -338,22 +378,21 @@ def graph_owner(namespace: str) -> str:
     return f"graph {namespace}"
 
 
-def owners_of(metadata: Mapping[str, Any], is_graph: bool = False) -> frozenset[str]:
+def owners_of(metadata: Mapping[str, Any], *, is_graph: bool = False) -> frozenset[str]:
     """Return the owner names of the graphs, LangGraph tasks and tool call that enclose the code with this metadata."""
     parts = [part for part in metadata.get("langgraph_checkpoint_ns", "").split("|") if part]
     task_ids = [part.rpartition(":")[2] for part in parts if ":" in part]
-    graphs = [graph_owner("|".join(parts[:depth])) for depth in range(max(1, len(parts) + is_graph))]
+    # The last part names a task. It also names a graph if that task runs one.
+    graph_count = len(parts) + 1 if is_graph else max(1, len(parts))
+    graphs = [graph_owner("|".join(parts[:depth])) for depth in range(graph_count)]
     return frozenset([*graphs, *task_ids, *(f"{each}/{metadata.get('lc_tool_call_id')}/" for each in task_ids)])
 
 
 def _name_part() -> str:
     """Return the `Adapter.divide` name for the current LangGraph task and tool call. It starts with their owner."""
     settings = (var_child_runnable_config.get() or {}).get("configurable", {})
-    return f"{task_id}/{settings.get(CALL_KEY)}" if (task_id := settings.get("__pregel_task_id")) else ""
-
-
-def _is_root_checkpoint(row: Row) -> bool:
-    return row.kind == "checkpoint" and not row.namespace
+    task_id = settings.get("__pregel_task_id")
+    return f"{task_id}/{settings.get(CALL_KEY)}" if task_id else ""
 
 
 def _mark_types(value: Any, depth: int = 0) -> Any:

@@ -36,8 +36,9 @@ class StrictSerializer(JsonPlusSerializer):
 
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
         """Return a stored value. Raises PermanentError if it names anything that is not allowed."""
-        if data[0] not in ("null", "bytes", "bytearray", "msgpack"):
-            raise PermanentError(f"the thread holds a value in the format {data[0]!r:.40}, which is never written")
+        format_name, _ = data
+        if format_name not in ("null", "bytes", "bytearray", "msgpack"):
+            raise PermanentError(f"the thread holds a value in the format {format_name!r:.40}, which is never written")
         allowed: Any = _Allowlist(_listed(self))
         value = JsonPlusSerializer(__unpack_ext_hook__=_create_msgpack_ext_hook(allowed)).loads_typed(data)
         if allowed.refused:
@@ -65,7 +66,8 @@ def make_strict(serde: SerializerProtocol | None, allowed: set[tuple[str, ...]])
 
 
 def _listed(serde: JsonPlusSerializer) -> set[tuple[str, ...]]:
-    return listed if isinstance(listed := serde._allowed_msgpack_modules, set) else set()
+    listed = serde._allowed_msgpack_modules
+    return listed if isinstance(listed, set) else set()
 
 
 class _Allowlist:
@@ -79,10 +81,12 @@ class _Allowlist:
         if key in self._listed:
             return True
         module_name, name = key
-        if module := sys.modules.get(module_name):  # An import could run code too.
+        module = sys.modules.get(module_name)  # An import could run code too.
+        if module:
             if name not in vars(module):  # A local or deleted class. LangGraph warns, and returns its fields.
                 return False
-            if _is_data_class(kind := vars(module)[name]) and (
+            kind = vars(module)[name]
+            if _is_data_class(kind) and (
                 f"{kind.__module__}.".startswith(_DATA_MODULES) or is_app_class(kind, current_owner.get().package)
             ):
                 return True

@@ -14,8 +14,9 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakKeyDictionary
 
@@ -23,7 +24,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.langgraph.pieces import Pieces
-from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, pack, unpack
+from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, unpack
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter, LiveState
 from worker_agent.sdk.context import Context, current_context
@@ -43,7 +44,8 @@ class ThreadChanged(PermanentError):
 
 def current_adapter() -> Adapter:
     """Return an adapter for the running task. Raises InvalidRequest if that has no user."""
-    if not (ctx := current_context()).user:
+    ctx = current_context()
+    if not ctx.user:
         raise InvalidRequest("a durable graph keeps its threads in a user's state; submit the task with a user")
     return Adapter(ctx)
 
@@ -60,7 +62,8 @@ class _JournalLogs:
         return LogPage(self._logs[key][start:], start), len(self._logs[key])
 
     async def append(self, key: str, entry: Any) -> None:
-        (log := self._logs[key]).append(entry)
+        log = self._logs[key]
+        log.append(entry)
         await current_adapter().note(digest(key), len(log) - 1, "langgraph rows", json.dumps(entry), is_progress=False)
 
 
@@ -73,6 +76,33 @@ def logs() -> LiveState | _JournalLogs:
     return adapter.live if adapter.history_key(LOGS) else _journal_logs.setdefault(adapter.ctx, _JournalLogs())
 
 
+class LogEntry(NamedTuple):
+    """One part of a change. It is stored as a list."""
+
+    base: str
+    """The version on which the change is based."""
+    version: str
+    parts: int
+    part: int
+    text: str
+
+
+@dataclass
+class _PartialChange:
+    position: int
+    """Of its first entry in the log."""
+    texts: list[str] = field(default_factory=list)
+
+
+class _Claim(NamedTuple):
+    """The result of trying to change a thread. Its step records it as a list."""
+
+    holder: str
+    """The task to wait for, or "" if the change is made."""
+    reset_position: int = 0
+    run_id: str = ""
+
+
 class Stored:
     """The state of a LangGraph thread, built from the part of its log that has been read."""
 
@@ -80,14 +110,17 @@ class Stored:
         self.id = thread_id
         self.key = current_adapter().history_key(LOGS + thread_id) or ""
         """The state key of the log. Empty if the log is in the journal."""
+        self._start_over()
+
+    def _start_over(self) -> None:
         self.version = ""
         self.thread = ThreadIndex(Pieces())
         self.pieces: set[bytes] = set()
         """The hashes of the pieces that the log contains since its last reset."""
         self.reset_position = 0
         self._end = 0
-        self._parts: dict[str, list[Any]] = {}
-        """For each incomplete change: its position, and its texts."""
+        self._incomplete: dict[str, _PartialChange] = {}
+        """By version."""
         self._first = ""
         """The first version in a trimmed log. It is applied although its base version is gone."""
 
@@ -99,56 +132,70 @@ class Stored:
         """Apply the new entries, or those up to a version. Return the version."""
         end = self._end + 1
         while self._end < end and self.version != until:
-            page, end = await logs().page(self.key or self.id, start := self._end)
+            start = self._end
+            page, end = await logs().page(self.key or self.id, start)
             if end < start:  # The key was deleted.
-                vars(self).update(vars(Stored(self.id)))
-            for position, (base, version, count, index, text) in enumerate(page.values, page.start):
-                if position < self._end or self.version == until:
-                    continue
-                self._first, self._end = version if position > self._end else self._first, position + 1
-                if not index:
-                    self._parts[version] = [position]
-                self._parts.setdefault(version, []).append(text)
-                if index + 1 == count and (base == self.version or version == self._first):
-                    first_position, *parts = self._parts.pop(version)
-                    rows = self._apply("".join(parts), first_position)
-                    # A prune keeps what was the latest checkpoint.
-                    self.version = base if base == until and rows else version
+                self._start_over()
+            for position, fields in enumerate(page.values, page.start):
+                # A concurrent read may have applied it already.
+                if position >= self._end and self.version != until:
+                    self._take(position, LogEntry(*fields), until)
         return self.version
 
-    def _apply(self, text: str, position: Any) -> list[Row]:
+    def _take(self, position: int, entry: LogEntry, until: str | None) -> None:
+        if position > self._end:  # The entries before it were trimmed.
+            self._first = entry.version
+        self._end = position + 1
+        if entry.part == 0 or entry.version not in self._incomplete:
+            self._incomplete[entry.version] = _PartialChange(position)
+        self._incomplete[entry.version].texts.append(entry.text)
+        is_complete = entry.part + 1 == entry.parts
+        has_won = entry.base == self.version or entry.version == self._first
+        if is_complete and has_won:
+            change = self._incomplete.pop(entry.version)
+            rows = self._apply("".join(change.texts), change.position)
+            # A prune keeps what was the latest checkpoint, so it can stand for the version that it has replaced.
+            self.version = entry.base if entry.base == until and rows else entry.version
+
+    def _apply(self, text: str, position: int) -> list[Row]:
         rows, pieces, is_reset = unpack(text)
         if is_reset:
-            self.thread, self.pieces, self.reset_position = ThreadIndex(self.thread.pieces), set(), position
+            self.thread = ThreadIndex(self.thread.pieces)
+            self.pieces = set()
+            self.reset_position = position
         self.thread.pieces.known |= pieces
         self.thread.add(rows)
         self.pieces.update(pieces)
         return rows
 
-    async def entry(self, base: str, rows: list[Row], pieces: set[bytes], is_reset: bool = False) -> list[Any]:
-        """Encode a change, append all but its last log entry, and return that entry. Its second item is the version.
+    async def entry(self, base: str, rows: list[Row], pieces: set[bytes], *, is_reset: bool = False) -> LogEntry:
+        """Encode a change, append all but its last log entry, and return that entry.
 
         Args:
             pieces: The hashes of the pieces that the log contains. The new ones are added.
         """
         needed = self.thread.pieces.needed_by((ref for row in rows for ref in row.refs.values()), pieces)
         pieces.update(needed)
-        text, version = pack(rows, needed, is_reset), uuid4().hex[:16]
+        text = pack(rows, needed, is_reset)
+        version = uuid4().hex[:16]
         texts = [text[start : start + PART_CHARS] for start in range(0, len(text), PART_CHARS)]
-        *earlier, last = ([base, version, len(texts), index, each] for index, each in enumerate(texts))
+        *earlier, last = (
+            LogEntry(base, version, parts=len(texts), part=index, text=each) for index, each in enumerate(texts)
+        )
         for entry in earlier:
             await self.append(entry)
         return last
 
-    async def append(self, entry: Any) -> None:
+    async def append(self, entry: LogEntry) -> None:
         """Add an entry to the log."""
-        await logs().append(self.key or self.id, entry)
+        await logs().append(self.key or self.id, list(entry))
 
-    async def write(self, rows: list[Row], is_reset: bool = False) -> bool:
+    async def write(self, rows: list[Row], *, is_reset: bool = False) -> bool:
         """Append a change, and return whether it is now the latest one, which means that it has won any race."""
-        entry = await self.entry(self.version, rows, set(() if is_reset else self.pieces), is_reset)
+        logged_pieces = set() if is_reset else set(self.pieces)
+        entry = await self.entry(self.version, rows, logged_pieces, is_reset=is_reset)
         await self.append(entry)
-        return bool(await self.read() == entry[1])
+        return await self.read() == entry.version
 
 
 async def load(thread_id: str, *, is_fresh: bool = True) -> Stored:
@@ -164,8 +211,10 @@ async def recall(thread_id: str) -> ThreadIndex:
     """Return a thread, and journal its version. A replay returns the thread as it was at that version."""
     stored = _loaded.setdefault(current_adapter().ctx, {}).setdefault(thread_id, Stored(thread_id))
     version = await current_adapter().read(LOGS + thread_id, stored.read)
-    if version != stored.version and await (stored := Stored(thread_id)).read(version) != version:
-        raise stored.changed("by a prune or a deletion since this task read it")
+    if version != stored.version:  # This is a replay, so read the log again, and stop at that version.
+        stored = Stored(thread_id)
+        if await stored.read(until=version) != version:
+            raise stored.changed("by a prune or a deletion since this task read it")
     return stored.thread
 
 
@@ -179,24 +228,29 @@ async def change(
         place: Identifies the step further.
         make: Returns the rows, or None if there is nothing to do. It may be called again.
     """
-    adapter, ended = current_adapter(), ""
+    adapter = current_adapter()
 
-    async def write(ended: str) -> list[Any]:
+    async def write(ended_holder: str) -> list[Any]:
         stored = await load(thread_id)
-        while True:
-            holder, is_serial = (stored.thread.run and stored.thread.run.info) or ("", False)
+        while True:  # Until no other change comes first.
+            holder, is_serial = stored.thread.run.hold if stored.thread.run else RunInfo("", is_serial=False)
             # Serial tasks never run side by side.
-            if holder not in ("", ended, adapter.ctx.task_id) and not (is_serial and adapter.is_serial):
-                return [holder, 0, ""]
-            if (rows := make(stored)) is None or await stored.write(rows, is_reset):
-                return ["", stored.reset_position, stored.thread.run.id if stored.thread.run else ""]
+            if holder not in ("", ended_holder, adapter.ctx.task_id) and not (is_serial and adapter.is_serial):
+                return list(_Claim(holder))
+            rows = make(stored)
+            if rows is None or await stored.write(rows, is_reset=is_reset):
+                run_id = stored.thread.run.id if stored.thread.run else ""
+                return list(_Claim("", stored.reset_position, run_id))
 
+    ended_holder = ""
     for waits in itertools.count():
-        holder, position, run_id = await adapter.step(name, [thread_id, place], partial(write, ended), role="tool")
-        if not holder:
+        claim = _Claim(*await adapter.step(name, [thread_id, place], partial(write, ended_holder), role="tool"))
+        if not claim.holder:
             break
         with adapter.acting_for_handler():
-            ended = holder if await adapter.ctx.select(tasks=[holder], timeout_s=min(2**waits, POLL_S_MAX)) else ""
-    if is_reset and position and (key := adapter.history_key(LOGS + thread_id)):
-        await adapter.ctx.state.trim(key, before=position)
-    return str(run_id)
+            has_ended = await adapter.ctx.select(tasks=[claim.holder], timeout_s=min(2**waits, POLL_S_MAX))
+        ended_holder = claim.holder if has_ended else ""
+    key = adapter.history_key(LOGS + thread_id)
+    if is_reset and claim.reset_position and key:
+        await adapter.ctx.state.trim(key, before=claim.reset_position)
+    return claim.run_id

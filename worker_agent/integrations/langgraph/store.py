@@ -50,36 +50,58 @@ class Store(BaseStore):
         return [await apply(op) for op in ops]
 
     async def _apply(self, adapter: Adapter, op: Op) -> Result:
-        if isinstance(op, GetOp | PutOp):
-            check_key(name := f"{_prefix(op.namespace)}={quote(op.key, safe='')}", "store namespace and key")
-        else:
-            name = _prefix(op.namespace_prefix if isinstance(op, SearchOp) else ())
-
-        async def fetch() -> dict[str, Any]:
-            keys, values = await adapter.live.keys(name) if name.endswith("/") else [name], []
-            for start in range(0, len(keys), READS_MAX):
-                values += await asyncio.gather(*map(adapter.live.get, keys[start : start + READS_MAX]))
-            return dict(zip(keys, values, strict=True))
-
+        name = _state_name(op)
+        fetch = partial(_fetch, adapter, name)
         # A replay repeats no finished node, so the journal does not need the reads of nodes.
-        memory, stored = (
-            InMemoryStore(index=self._index),
-            await (fetch() if adapter.step_name else adapter.read(name, fetch)),
-        )
-        for key, fields in stored.items():
-            if fields:
-                *labels, label = map(unquote, key.removeprefix(ITEMS).split("/"))
-                namespace, label = tuple(labels), label.removeprefix("=")
-                memory._vectors[namespace][label] = {} if isinstance(op, PutOp) else fields["vectors"]
-                times = {each: fields[each] for each in ("created_at", "updated_at")}
-                memory._data[namespace][label] = Item(value=fields["value"], key=label, namespace=namespace, **times)
+        stored = await (fetch() if adapter.step_name else adapter.read(name, fetch))
+        memory = self._in_memory(stored, keeps_vectors=not isinstance(op, PutOp))
         [result] = await memory.abatch([op])
         if isinstance(op, PutOp):
             now = datetime.now(UTC).isoformat()
-            fields = {"value": op.value, "created_at": (stored[name] or {}).get("created_at", now), "updated_at": now}
-            fields["vectors"] = dict(memory._vectors[op.namespace].get(op.key, {}))
+            fields = {
+                "value": op.value,
+                "created_at": (stored[name] or {}).get("created_at", now),
+                "updated_at": now,
+                "vectors": dict(memory._vectors[op.namespace].get(op.key, {})),
+            }
             await adapter.live.put(name, None if op.value is None else fields)
         return result
+
+    def _in_memory(self, stored: dict[str, Any], *, keeps_vectors: bool) -> InMemoryStore:
+        """Return LangGraph's own store, with the items that were read from these state keys."""
+        memory = InMemoryStore(index=self._index)
+        for state_key, fields in stored.items():
+            if not fields:
+                continue
+            *labels, last_label = map(unquote, state_key.removeprefix(ITEMS).split("/"))
+            namespace = tuple(labels)
+            key = last_label.removeprefix("=")
+            memory._vectors[namespace][key] = fields["vectors"] if keeps_vectors else {}
+            memory._data[namespace][key] = Item(
+                value=fields["value"],
+                key=key,
+                namespace=namespace,
+                created_at=fields["created_at"],
+                updated_at=fields["updated_at"],
+            )
+        return memory
+
+
+def _state_name(op: Op) -> str:
+    """Return the state key of an operation's item, or the prefix of its items, which ends with a slash."""
+    if isinstance(op, GetOp | PutOp):
+        name = f"{_prefix(op.namespace)}={quote(op.key, safe='')}"
+        check_key(name, "store namespace and key")
+        return name
+    return _prefix(op.namespace_prefix if isinstance(op, SearchOp) else ())
+
+
+async def _fetch(adapter: Adapter, name: str) -> dict[str, Any]:
+    keys = await adapter.live.keys(name) if name.endswith("/") else [name]
+    values: list[Any] = []
+    for start in range(0, len(keys), READS_MAX):
+        values += await asyncio.gather(*map(adapter.live.get, keys[start : start + READS_MAX]))
+    return dict(zip(keys, values, strict=True))
 
 
 def _prefix(namespace: tuple[str, ...]) -> str:

@@ -13,20 +13,42 @@ import ormsgpack
 
 from worker_agent.integrations.langgraph.pieces import Pieces, Ref
 
-CHECKPOINT, METADATA, VALUE = "__checkpoint__", "__metadata__", "__value__"
+CHECKPOINT = "__checkpoint__"
+METADATA = "__metadata__"
+VALUE = "__value__"
 """Names in `Row.refs`. The other names in a checkpoint's row are its channels."""
+
+
+class WriteInfo(NamedTuple):
+    """Which LangGraph task has written to which channel."""
+
+    task_path: str
+    task_id: str
+    position: int
+    """Among the task's writes. It is negative for a special channel, such as that of errors."""
+    channel: str
+
+
+class RunInfo(NamedTuple):
+    """Who holds a thread; see storage.py."""
+
+    holder: str
+    """A task's id, or "" if the run has ended."""
+    is_serial: bool
 
 
 class Row(NamedTuple):
     """One fact about a thread. A later row with the same key replaces it.
 
-    | kind       | id           | info                                                                          |
-    | checkpoint | checkpoint   | parent                                                                        |
-    | write      | checkpoint   | task path, task, index, channel                                               |
-    | transcript | transcript   | base, parent transcript                                                       |
-    | answers    | a tool call  | whether it has stopped at a question of its own                               |
-    | result     | a tool call  | whether it has used `@task`s                                                  |
-    | run        | a run        | holder, whether that is serial; empty if the run has ended and cut off no node |
+    | kind       | id           | info                                                          |
+    | checkpoint | checkpoint   | parent                                                        |
+    | write      | checkpoint   | `WriteInfo`                                                   |
+    | transcript | transcript   | base, parent transcript                                       |
+    | answers    | a tool call  | whether it has stopped at a question of its own               |
+    | result     | a tool call  | whether it has used `@task`s                                  |
+    | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
+
+    Read `info` through the properties.
     """
 
     kind: Literal["checkpoint", "write", "transcript", "answers", "result", "run"]
@@ -34,6 +56,47 @@ class Row(NamedTuple):
     id: str
     info: list[Any]
     refs: dict[str, Ref]
+
+    @property
+    def parent_id(self) -> str:
+        """Of a checkpoint: the one before it, or ""."""
+        return self.info[0] or ""
+
+    @property
+    def write(self) -> WriteInfo:
+        """Of a write: who has made it."""
+        return WriteInfo(*self.info)
+
+    @property
+    def is_asking(self) -> bool:
+        """Of a tool call's answers: whether it waits for another."""
+        return bool(self.info[0])
+
+    @property
+    def uses_tasks(self) -> bool:
+        """Of a tool call's result: whether the call has used `@task`s."""
+        return bool(self.info[0])
+
+    @property
+    def hold(self) -> RunInfo:
+        """Of a run: who holds the thread."""
+        return RunInfo(*self.info) if self.info else RunInfo("", is_serial=False)
+
+    @property
+    def has_ended_cleanly(self) -> bool:
+        """Of a run: whether it has ended, and has cut off no node."""
+        return not self.info
+
+    @property
+    def is_root_checkpoint(self) -> bool:
+        """Whether it is a checkpoint of the outermost graph."""
+        return self.kind == "checkpoint" and not self.namespace
+
+
+def run_end(run_id: str, *, is_clean: bool) -> Row:
+    """Return the row with which a run releases its thread."""
+    info = [] if is_clean else list(RunInfo("", is_serial=False))
+    return Row("run", namespace="", id=run_id, info=info, refs={})
 
 
 class ThreadIndex:
@@ -75,23 +138,26 @@ class ThreadIndex:
         """Return the pending writes of a checkpoint in LangGraph's order. Only special channels can be overwritten."""
         by_index: dict[tuple[str, int], Row] = {}
         for row in self.find("write", checkpoint.namespace, checkpoint.id):
-            _, task_id, index, _ = row.info
-            if index < 0 or (task_id, index) not in by_index:
-                by_index[task_id, index] = row
-        return sorted(by_index.values(), key=lambda row: row.info[:3])
+            write = row.write
+            if write.position < 0 or (write.task_id, write.position) not in by_index:
+                by_index[write.task_id, write.position] = row
+        return sorted(by_index.values(), key=lambda row: row.write)
 
 
 def pack(rows: Iterable[Row], pieces: Mapping[bytes, bytes], extra: Any) -> str:
     """Return rows, pieces and other plain data as compressed text."""
-    plain = [[[*row[:4], {name: list(ref) for name, ref in row.refs.items()}] for row in rows], list(pieces.items())]
-    return base64.b64encode(zlib.compress(ormsgpack.packb([*plain, extra]), 1)).decode()
+    plain_rows = [
+        [row.kind, row.namespace, row.id, row.info, {name: list(ref) for name, ref in row.refs.items()}] for row in rows
+    ]
+    packed = ormsgpack.packb([plain_rows, list(pieces.items()), extra])
+    return base64.b64encode(zlib.compress(packed, level=1)).decode()
 
 
 def unpack(text: str) -> tuple[list[Row], dict[bytes, bytes], Any]:
     """Reverse `pack`."""
-    rows, pieces, extra = ormsgpack.unpackb(zlib.decompress(base64.b64decode(text)))
-    return (
-        [Row._make([*row[:4], {name: Ref(*ref) for name, ref in row[4].items()}]) for row in rows],
-        dict(pieces),
-        extra,
-    )
+    plain_rows, pieces, extra = ormsgpack.unpackb(zlib.decompress(base64.b64decode(text)))
+    rows = [
+        Row(kind, namespace, id=row_id, info=info, refs={name: Ref(*ref) for name, ref in refs.items()})
+        for kind, namespace, row_id, info, refs in plain_rows
+    ]
+    return rows, dict(pieces), extra

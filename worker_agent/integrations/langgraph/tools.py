@@ -32,15 +32,21 @@ from worker_agent.integrations.langgraph.transcript import CALL_KEY
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import block_on
 
+_UNRECORDED = object()
+
 
 async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
     """Replace `ToolNode._arun_one`. `function` is the original."""
-    if not (run := current_run.get()) or asyncio.get_running_loop() is not run.loop:
+    run = current_run.get()
+    if not run or asyncio.get_running_loop() is not run.loop:
         return await function(node, tool_call, input_type, runtime)
-    run.tool_calls.add(ended := run.loop.create_future())
+    ended = run.loop.create_future()
+    run.tool_calls.add(ended)
     try:
-        if results := await (call := _Call(run, tool_call, runtime.config)).begin():
-            return results[0]
+        call = _Call(run, tool_call, runtime.config)
+        recorded = await call.begin()
+        if recorded is not _UNRECORDED:
+            return recorded
         async with run.adapter.working(tool_call["name"], role="tool"):
             try:
                 with call.running():
@@ -56,10 +62,13 @@ async def acall_tool(node: Any, function: Callable[..., Any], tool_call: Any, in
 
 def call_tool(node: Any, function: Callable[..., Any], tool_call: Any, input_type: str, runtime: Any) -> Any:
     """Replace `ToolNode._run_one`. `function` is the original."""
-    if not (run := current_run.get()):
+    run = current_run.get()
+    if not run:
         return function(node, tool_call, input_type, runtime)
-    if results := block_on((call := _Call(run, tool_call, runtime.config)).begin()):
-        return results[0]
+    call = _Call(run, tool_call, runtime.config)
+    recorded = block_on(call.begin())
+    if recorded is not _UNRECORDED:
+        return recorded
     try:
         with call.running():
             result = function(node, tool_call, input_type, runtime)
@@ -88,25 +97,28 @@ class _Call:
         self._answers: list[Any] = []
         self._uses_tasks = self._is_asking = False
 
-    async def begin(self) -> list[Any]:
-        """Return the recorded result in a list, if there is one. Otherwise collect the answers to its interrupts."""
-        if (rows := self._run.thread.find("result", "", self._id)) and self._node:
-            self._node.result(self._run.load(rows[-1].refs[VALUE]))  # It was shown with that row.
+    async def begin(self) -> Any:
+        """Return the recorded result. Otherwise collect the answers to its interrupts, and return _UNRECORDED."""
+        run = self._run
+        results = run.thread.find("result", "", self._id)
+        if results and self._node:
+            self._node.result(run.load(results[-1].refs[VALUE]))  # It was shown with that row.
         # The @tasks of a call are recorded and numbered by the whole node, so such a call must run again.
-        if rows and not rows[-1].info[0]:
-            return [_restore(self._run.load(rows[-1].refs[VALUE]))]
-        if rows := self._run.thread.find("answers", "", self._id):
-            self._answers = self._run.load(rows[-1].refs[VALUE])
-        if self._interrupt_id in (given := self._settings.get(CONFIG_KEY_RESUME_MAP) or {}):
+        if results and not results[-1].uses_tasks:
+            return _restore(run.load(results[-1].refs[VALUE]))
+        answers = run.thread.find("answers", "", self._id)
+        if answers:
+            self._answers = run.load(answers[-1].refs[VALUE])
+        given = self._settings.get(CONFIG_KEY_RESUME_MAP) or {}
+        if self._interrupt_id in given:
             self._answers.append(given[self._interrupt_id])
             await self.record_answers()
-        return []
+        return _UNRECORDED
 
     async def record_answers(self) -> None:
         """Record the answers so far, and whether the call waits for another."""
-        await self._run.record(
-            [Row("answers", "", self._id, [self._is_asking], {VALUE: self._run.dump(self._answers)})]
-        )
+        refs = {VALUE: self._run.dump(self._answers)}
+        await self._run.record([Row("answers", namespace="", id=self._id, info=[self._is_asking], refs=refs)])
 
     @property
     def _interrupt_id(self) -> str:
@@ -115,7 +127,8 @@ class _Call:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Give the call its own counters, and its interrupts their own ids."""
-        questions, subgraphs = itertools.count(), itertools.count(int(digest(self._id)[:8], 16))
+        questions = itertools.count()
+        subgraphs = itertools.count(int(digest(self._id)[:8], 16))  # Far from those of the node's other calls.
         scratchpad = replace(
             self._settings[CONFIG_KEY_SCRATCHPAD],
             resume=list(self._answers),
@@ -131,7 +144,8 @@ class _Call:
         except GraphInterrupt as error:
             if next(questions) <= len(self._answers):  # It comes from a subgraph.
                 raise
-            [asked], self._is_asking = error.args[0], True
+            [asked] = error.args[0]
+            self._is_asking = True
             self._run.asking[self._interrupt_id] = self._tool_call
             own_id = Interrupt(asked.value, self._interrupt_id, response_schema=asked.response_schema)
             raise GraphInterrupt((own_id,)) from None
@@ -147,7 +161,7 @@ class _Call:
 
     async def finish(self, result: Any) -> Any:
         """Record the result, and return it."""
-        row = Row("result", "", self._id, [self._uses_tasks], {VALUE: self._run.dump(result)})
+        row = Row("result", namespace="", id=self._id, info=[self._uses_tasks], refs={VALUE: self._run.dump(result)})
         events = self._node.result(result, is_denied=any(each is False for each in self._answers)) if self._node else ()
         await self._run.record([row], "" if self._uses_tasks else self._owner, events)
         return result

@@ -31,7 +31,8 @@ _REJECTED = "User rejected the tool call"
 
 async def with_thread_input(adapter: Adapter, input: Any) -> Any:
     """Add the thread's unprompted messages and attachments to an input that ends with a user's message."""
-    if not isinstance(input, dict) or not (messages := _messages(input.get("messages"))):
+    messages = _messages(input.get("messages")) if isinstance(input, dict) else []
+    if not messages:
         return input
     *earlier, last = messages
     if last.type != "human":
@@ -61,7 +62,8 @@ class ThreadEventBuilder:
     def messages(self) -> list[Any]:
         """The conversation before the running nodes."""
         channel = self.channels.get("messages")
-        return value if channel and channel.is_available() and isinstance(value := channel.get(), list) else []
+        value = channel.get() if channel and channel.is_available() else None
+        return value if isinstance(value, list) else []
 
     @property
     def calls(self) -> list[Any]:
@@ -70,7 +72,8 @@ class ThreadEventBuilder:
 
     def is_last(self, name: str) -> bool:
         """Return whether no node can follow this one, so that it is neither a router nor a guardrail."""
-        if not (builder := self._builder) or builder.branches.get(name) or builder.nodes[name].ends:
+        builder = self._builder
+        if not builder or builder.branches.get(name) or builder.nodes[name].ends:
             return False
         return all(end == END for start, end in builder.edges if start == name)
 
@@ -84,13 +87,16 @@ class GraphNode(AsyncCallbackHandler):
         self.answered: set[str] = set()
         """The ids of the tool calls whose results have been added to the thread."""
         self.added: list[BaseMessage] = []
-        self._transcript, self._task, self._loop = transcript, task, asyncio.get_running_loop()
+        self._transcript = transcript
+        self._task = task
+        self._loop = asyncio.get_running_loop()
         self._live_call: UUID | None = None
         self._streamed: list[str] = []
         self._hidden: set[str | None] = set()
         """The ids of the replies that are tagged not to be streamed."""
         transcript.nodes[task.id] = self
-        if transcript.emits_text and (callbacks := task.config.get("callbacks")):
+        callbacks = task.config.get("callbacks")
+        if transcript.emits_text and callbacks:
             callbacks.add_handler(self)
 
     def tap_output_aiter(self, run_id: UUID, output: Any) -> Any:
@@ -101,29 +107,32 @@ class GraphNode(AsyncCallbackHandler):
 
     async def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **call: Any) -> None:
         """Stream a call that continues the conversation, if it has tools or is in the last node."""
-        transcript, metadata = self._transcript, call.get("metadata") or {}
+        transcript = self._transcript
+        metadata = call.get("metadata") or {}
         options = (call.get("invocation_params") or {}) | (call.get("options") or {})
-        if (
-            len(transcript.nodes) == 1
-            and TAG_NOSTREAM not in (call.get("tags") or ())
-            and metadata.get("langgraph_checkpoint_ns") == f"{self._task.name}:{self._task.id}"
-            and "lc_tool_call_id" not in metadata
-            and not (options.get("ls_structured_output_format") or options.get("response_format"))
-            and (options.get("tools") or transcript.is_last(self._task.name))
-            and [each.text for each in messages[0][-1:]] == [each.text for each in _messages(transcript.messages[-1:])]
-        ):
+        if len(transcript.nodes) != 1 or TAG_NOSTREAM in (call.get("tags") or ()):
+            return
+        is_in_node = metadata.get("langgraph_checkpoint_ns") == f"{self._task.name}:{self._task.id}"
+        if not is_in_node or "lc_tool_call_id" in metadata:  # It is in a subgraph or a tool.
+            return
+        if options.get("ls_structured_output_format") or options.get("response_format"):
+            return
+        if not options.get("tools") and not transcript.is_last(self._task.name):
+            return
+        prompt_end = [each.text for each in messages[0][-1:]]
+        conversation_end = [each.text for each in _messages(transcript.messages[-1:])]
+        if prompt_end == conversation_end:
             self._live_call = run_id
 
     async def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **_: Any) -> None:
         """Emit a piece of the reply that `on_chat_model_start` has chosen to stream."""
-        if run_id == self._live_call and chunk:
-            emitting = self._emit(chunk.message)
-            is_plain_node = asyncio.get_running_loop() is not self._loop
-            await (
-                asyncio.wrap_future(asyncio.run_coroutine_threadsafe(emitting, self._loop))
-                if is_plain_node
-                else emitting
-            )
+        if run_id != self._live_call or not chunk:
+            return
+        emitting = self._emit(chunk.message)
+        if asyncio.get_running_loop() is self._loop:
+            await emitting
+        else:  # A plain node runs its callbacks on a loop of its own.
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(emitting, self._loop))
 
     async def on_llm_end(self, response: Any, *, tags: Sequence[str] | None = None, **_: Any) -> None:
         """Remember a reply that must not be shown."""
@@ -161,8 +170,9 @@ class GraphNode(AsyncCallbackHandler):
 
     def result(self, message: Any, calls: Sequence[Any] = (), is_denied: bool = False) -> Events:
         """Return the thread event for a tool's result, unless it was added already or its call is not in the thread."""
-        if not isinstance(message, ToolMessage) or (call_id := message.tool_call_id) in self.answered:
+        if not isinstance(message, ToolMessage) or message.tool_call_id in self.answered:
             return []
+        call_id = message.tool_call_id
         if all(each["id"] != call_id for each in (*calls, *self._transcript.calls)):
             return []
         self.answered.add(call_id)
@@ -179,7 +189,8 @@ class GraphNode(AsyncCallbackHandler):
     async def _emit(self, message: BaseMessage, separator: str = "") -> None:
         blocks: Any = message.content_blocks
         reasoning = "".join(each.get("reasoning", "") for each in blocks if each["type"] == "reasoning")
-        self._streamed.append(text := message.text and separator + message.text)
+        text = separator + message.text if message.text else ""
+        self._streamed.append(text)
         with self._own_part():
             await self._transcript.adapter.emit_reply(text, reasoning)
 

@@ -45,7 +45,8 @@ Write = tuple[str, Any]
 
 async def prepare(run: GraphRun, loop: Any) -> None:
     """Check or complete the checkpoint that a `PregelLoop` is about to load."""
-    settings, (_, namespace) = loop.checkpoint_config["configurable"], address_of(loop.checkpoint_config)
+    settings = loop.checkpoint_config["configurable"]
+    _, namespace = address_of(loop.checkpoint_config)
     wanted = settings.get("checkpoint_id")
     row = run.thread.checkpoints.get((namespace, wanted)) if wanted else run.thread.latest.get(namespace)
     if not row or not loop.checkpointer or settings.get(CONFIG_KEY_REPLAY_STATE):
@@ -53,14 +54,17 @@ async def prepare(run: GraphRun, loop: Any) -> None:
     if settings.get(CONFIG_KEY_RESUMING, loop.input is None or isinstance(loop.input, Command)):
         _check(run, loop.nodes, loop.specs, row)
     elif not wanted and (START in row.refs or any(_targets(run, row))):
-        inherited, first = await _from_subgraphs(run, loop.checkpointer, loop.nodes, row), loop._first
+        inherited = await _from_subgraphs(run, loop.checkpointer, loop.nodes, row)
+        first = loop._first  # It applies the new input, once the checkpoint is loaded.
 
         def complete_first(**options: Any) -> Any:
-            versions, pending = loop.checkpoint["channel_versions"], loop.checkpoint_pending_writes
-            changed = _complete(run, row, loop.channels, pending, inherited, loop.input)
+            versions = loop.checkpoint["channel_versions"]
+            pending = loop.checkpoint_pending_writes
+            changed = _complete(run, row, loop.channels, pending=pending, inherited=inherited, input=loop.input)
             versions |= dict.fromkeys(changed, max(versions.values()) + 1)
+            pending[:] = [(task_id, key, value) for task_id, key, value in pending if task_id != NULL_TASK_ID]
             # LangGraph stores the whole value of a DeltaChannel that has pending writes.
-            pending[:] = [*(each for each in pending if each[0] != NULL_TASK_ID), *((INPUT, e, None) for e in changed)]
+            pending += [(INPUT, key, None) for key in changed]
             return first(**options)
 
         loop._first = complete_first
@@ -72,11 +76,13 @@ def refuse(run: GraphRun, difference: str) -> None:
 
 
 def _check(run: GraphRun, nodes: Mapping[str, Any], channels: Mapping[str, Any], row: Row) -> None:
+    """Refuse to resume from a checkpoint that needs a node or an edge which the graph no longer has."""
     missing = [each for each in _targets(run, row) if each not in channels and each not in nodes]
     for write in run.thread.writes(row):
-        path, task_id, *_ = write.info
-        run.task_ids[row.id, path] = task_id
-        if (rest := path.partition(f"{PULL}, ")[2]) and not any(f"{rest},".startswith(f"{name},") for name in nodes):
+        path = write.write.task_path
+        run.task_ids[row.id, path] = write.write.task_id
+        rest = path.partition(f"{PULL}, ")[2]  # It begins with the node's name, which may contain a comma.
+        if rest and not any(f"{rest},".startswith(f"{name},") for name in nodes):
             missing.append(rest.partition(",")[0])
     if missing:
         refuse(run, f"continues at {missing[0].removeprefix(_BRANCH)!r}, but the graph no longer has this node or edge")
@@ -86,7 +92,8 @@ def _check(run: GraphRun, nodes: Mapping[str, Any], channels: Mapping[str, Any],
 
 def _targets(run: GraphRun, row: Row) -> Iterator[str]:
     """Yield the edges and the nodes of `Send`s that a checkpoint or its finished nodes have triggered."""
-    for name, ref in (*row.refs.items(), *((each.info[3], each.refs[VALUE]) for each in run.thread.writes(row))):
+    written = [(each.write.channel, each.refs[VALUE]) for each in run.thread.writes(row)]
+    for name, ref in (*row.refs.items(), *written):
         if name == TASKS:
             sends = run.load(ref)
             yield from (each.node for each in ([sends] if isinstance(sends, Send) else sends))
@@ -96,10 +103,9 @@ def _targets(run: GraphRun, row: Row) -> Iterator[str]:
 
 def _subgraphs(run: GraphRun, nodes: Mapping[str, Any], row: Row) -> Iterator[tuple[Pregel[Any, Any, Any, Any], Row]]:
     """Yield the unfinished nodes that are graphs, each with its latest checkpoint."""
-    finished = {each.info[1] for each in run.thread.writes(row) if each.info[2] >= 0}
-    for namespace, inner in {
-        each.namespace: each for each in run.thread.since(row) if each.kind == "checkpoint"
-    }.items():
+    finished = {each.write.task_id for each in run.thread.writes(row) if each.write.position >= 0}
+    latest = {each.namespace: each for each in run.thread.since(row) if each.kind == "checkpoint"}
+    for namespace, inner in latest.items():
         parent, _, last = namespace.rpartition("|")
         name, _, task_id = last.partition(":")
         graph = getattr(nodes.get(name), "bound", None)
@@ -115,16 +121,16 @@ async def _from_subgraphs(run: GraphRun, saver: Any, nodes: Mapping[str, Any], r
         channels, _ = await achannels_from_checkpoint(
             graph.channels, saved.checkpoint, saver=saver, config=saved.config
         )
-        if inner.info[0] or START not in inner.refs:  # Otherwise it has only its input.
+        if inner.parent_id or START not in inner.refs:  # Otherwise it has only its input.
             inherited = await _from_subgraphs(run, saver, graph.nodes, inner)
-            _complete(run, inner, channels, saved.pending_writes, inherited, None)
+            _complete(run, inner, channels, pending=saved.pending_writes, inherited=inherited, input=None)
             keys = [graph.output_channels] if isinstance(graph.output_channels, str) else graph.output_channels
             writes += [(key, channels[key].get()) for key in keys if channels[key].is_available()]
     return writes
 
 
 def _complete(
-    run: GraphRun, row: Row, channels: Mapping[str, Any], pending: list[Any], inherited: list[Write], input: Any
+    run: GraphRun, row: Row, channels: Mapping[str, Any], *, pending: list[Any], inherited: list[Write], input: Any
 ) -> set[str]:
     """Apply the finished work and the results of the open tool calls. Return the channels that have changed."""
     changed = set()
@@ -139,16 +145,20 @@ def _complete(
     statuses = read_task_statuses(pending)
     statuses.pop(str(uuid5(UUID(row.id), INPUT)), None)  # Input whose checkpoint is missing may be sent again.
     finished = [write for status in statuses.values() for write in status.output]
-    if not finished and START in row.refs and isinstance(given := run.load(row.refs[START]), dict):
-        finished = list(given.items())
-    apply([*((key, value) for owner, key, value in pending if owner == NULL_TASK_ID), *finished, *inherited])
+    if not finished and START in row.refs:  # The turn has stopped before its input reached the channels.
+        given = run.load(row.refs[START])
+        finished = list(given.items()) if isinstance(given, dict) else []
+    commanded = [(key, value) for task_id, key, value in pending if task_id == NULL_TASK_ID]
+    apply([*commanded, *finished, *inherited])
     for key, channel in channels.items():
-        if channel.is_available() and not isinstance(channel, LastValue) and isinstance(values := channel.get(), list):
-            for call in _open_calls(values, input.get(key, []) if isinstance(input, dict) else []):
-                apply(_outcome(run, row, key, call))
-            if run.transcript and values and isinstance(last := values[-1], HumanMessage):
-                last.content = shorten_prompt(last.content)
-                changed.add(key)
+        values = channel.get() if channel.is_available() and not isinstance(channel, LastValue) else None
+        if not isinstance(values, list):
+            continue
+        for call in _open_calls(values, input.get(key, []) if isinstance(input, dict) else []):
+            apply(_outcome(run, row, key, call))
+        if run.transcript and values and isinstance(values[-1], HumanMessage):
+            values[-1].content = shorten_prompt(values[-1].content)
+            changed.add(key)
     return changed
 
 
@@ -173,7 +183,8 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
     rows = run.thread.since(checkpoint)
     own = [row for row in rows if row.kind in ("result", "answers") and row.id.endswith(call_key(call))]
     if own and own[-1].kind == "result":
-        result, writes = run.load(own[-1].refs[VALUE]), list[Write]()
+        result = run.load(own[-1].refs[VALUE])
+        writes: list[Write] = []
         for each in result if isinstance(result, list) else [result]:
             if not isinstance(each, Command):
                 writes.append((key, [each.model_copy(update={"id": each.id or str(uuid4())})]))
@@ -183,8 +194,8 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
             return writes
         text = "The tool ran, but its turn was abandoned."
     elif own:
-        text = NOT_RUN if own[-1].info[0] else UNKNOWN
+        text = NOT_RUN if own[-1].is_asking else UNKNOWN
     else:
         runs = [row for row in rows if row.kind == "run" and row.id != run.id]
-        text = NOT_RUN if runs and not runs[-1].info else UNKNOWN
+        text = NOT_RUN if runs and runs[-1].has_ended_cleanly else UNKNOWN
     return [(key, [ToolMessage(text, tool_call_id=call["id"], name=call["name"], id=str(uuid4()))])]

@@ -1,0 +1,176 @@
+"""Make each model call of a run a step."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any, cast
+
+import agents
+from agents import Agent, Model, ModelResponse, RunConfig
+from agents.items import TResponseOutputItem, TResponseStreamEvent
+from agents.run_internal import run_loop
+from agents.run_internal.turn_preparation import get_model
+from openai._models import construct_type
+from pydantic import BaseModel, TypeAdapter
+from pydantic_core import to_jsonable_python
+
+from worker_agent.errors import PermanentError
+from worker_agent.integrations.common import snapshot, steps
+from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
+from worker_agent.integrations.openai_agents.session import results_of
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.sdk.adapter import ToolCall
+
+_LOCAL_TOOLS = (agents.ComputerTool, agents.LocalShellTool, agents.ApplyPatchTool, agents.CustomTool)
+_USAGE = TypeAdapter(agents.Usage)
+
+
+def install() -> None:
+    """Wrap the SDK's function that picks a model."""
+    vars(run_loop)["get_model"] = _get_model
+
+
+class _StepModel(Model):
+    """Makes each call of a model a step."""
+
+    def __init__(self, model: Model, current: RunnerCall, agent_name: str, *, is_main: bool) -> None:
+        """`is_main` is false for a run that application code starts, as in a guardrail. Those can run in parallel."""
+        self._model = model
+        self._run = current
+        self._name = f"{agent_name}: model"
+        self._is_main = is_main
+        # `Model` defines these, so `__getattr__` would not pass them on.
+        for name in ("get_default_model_settings", "_get_request_settings", "_cleanup_on_run_end", "get_retry_advice"):
+            setattr(self, name, getattr(model, name))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._model, name)
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        async def call() -> Any:
+            response = await self._model.get_response(*args, **kwargs)
+            usage = _USAGE.dump_python(response.usage, mode="json")
+            return vars(response) | {"output": list(map(_dump, response.output)), "usage": usage}
+
+        await self._show_results(*args, **kwargs)
+        fields = await self._step(self._name, self._place(*args, **kwargs), call)
+        response = ModelResponse(**fields | {"output": [], "usage": _USAGE.validate_python(fields["usage"])})
+        # Like the client, do not validate: providers deviate from the schema.
+        response.output = cast(Any, construct_type(value=fields["output"], type_=list[TResponseOutputItem]))
+        await self._save_calls(response.output)
+        return response
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[TResponseStreamEvent]:
+        has_reader = self._run.has_reader or not self._is_main
+        live: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def call() -> Any:
+            kept = []
+            is_live = has_reader
+            async with aclosing(cast(Any, self._model.stream_response(*args, **kwargs))) as events:
+                async for event in events:
+                    if self._is_main and self._run.emits_text:
+                        await self._run.emit(event)
+                    if has_reader or event.type == "response.completed":
+                        kept.append(_dump(event))
+                    # Nothing may act on a tool call or on the whole reply before it is recorded.
+                    is_call = event.type == "response.output_item.done" and hasattr(event.item, "call_id")
+                    if is_call or event.type == "response.completed":
+                        is_live = False
+                    if is_live:
+                        live.put_nowait(event)
+            if not any(each["type"] == "response.completed" for each in kept):
+                raise agents.ModelBehaviorError("the model's stream ended without a complete response")
+            return kept
+
+        await self._show_results(*args, **kwargs)
+        place = self._place(*args, **kwargs)
+        live_count = 0
+        step = asyncio.ensure_future(self._step(f"{self._name} stream", place, call))
+        step.add_done_callback(lambda _: live.put_nowait(None))
+        try:
+            while event := await live.get():
+                live_count += 1
+                yield event
+        finally:
+            step.cancel()
+        for fields in step.result()[live_count:]:  # In a replay, that is all of them.
+            event = construct_type(value=fields, type_=TResponseStreamEvent)
+            if event.type == "response.completed":
+                await self._save_calls(event.response.output)
+            yield event
+
+    async def _step(self, name: str, place: object, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a model's step. It also records what hooks have done to the context, which may differ in a replay."""
+        current = self._run
+        changes: list[snapshot.Change] = []
+        has_run = False
+        if self._is_main and current.seen:
+            before = current.seen
+            current.seen = snapshot.snapshot(current.context)
+            changes, _ = snapshot.describe(current.context, snapshot.changed_slots(before, current.seen))
+        if self._is_main and current.turn and len(current.added) > len(current.turn.messages):
+            await current.turn.save(current.added)
+
+        async def body() -> Any:
+            nonlocal has_run
+            has_run = True
+            return [await call(), changes]
+
+        result, recorded_changes = await steps.run_step(current.ctx, name, body, place=place, role="model")
+        if not has_run:
+            made_again = json.loads(json.dumps(changes))  # As recorded, with lists for tuples.
+            for change in recorded_changes:
+                if change not in made_again:
+                    snapshot.apply(current.context, change)
+        return result
+
+    async def _save_calls(self, output: list[TResponseOutputItem]) -> None:
+        """Store a reply's tool calls before they run. The SDK gives them to the session only with their results."""
+        if not self._is_main:
+            return
+        turn = self._run.turn
+        transcript = self._run.transcript
+        calls = [ToolCall(each.call_id, each.name, each.arguments) for each in output if each.type == "function_call"]
+        if turn and calls:
+            items = ModelResponse(output, agents.Usage(), None).to_input_items()
+            await turn.save([*(self._run.added or turn.messages), *to_jsonable_python(items)])
+        if transcript and (calls or self._run.emits_text):
+            # What the handler emits while reading the events belongs to this message.
+            if self._run.has_reader and self._run.result:
+                await self._run.result._event_queue.join()
+            await transcript.add_message(calls)
+
+    async def _show_results(self, system_instructions: object, input: Any, *_: Any, **__: Any) -> None:
+        transcript = self._run.transcript
+        if self._is_main and transcript and transcript.open:
+            await transcript.add_results(results_of(input))
+
+    def _place(
+        self, system_instructions: object, input: Any, model_settings: object, tools: Any, *_: Any, **__: Any
+    ) -> Any:
+        """Identify a model call. The main run's calls are sequential, so their changing inputs are left out."""
+        for tool in tools:
+            if isinstance(tool, _LOCAL_TOOLS) or (isinstance(tool, agents.ShellTool) and tool.executor):
+                raise PermanentError(f"a replay would repeat the calls of a {type(tool).__name__}; use a function tool")
+        return [self._run.token, None if self._is_main else digest(to_jsonable_python(input, fallback=str))]
+
+
+def _dump(value: BaseModel) -> Any:
+    # A field that was left unset stays so, because the SDK sends only the others back to the provider.
+    fields = value.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
+    return fields | {"type": cast(Any, value).type}
+
+
+def _get_model(agent: Agent[Any], run_config: RunConfig) -> Model:
+    model = get_model(agent, run_config)
+    current = current_call.get()
+    if not current:
+        return model
+    is_main = run_config is current.config
+    if is_main:
+        current.agent = agent
+    return _StepModel(model, current, agent.name, is_main=is_main)

@@ -1,0 +1,223 @@
+"""Drive the SDK's runner through one turn: its input, its approvals and its end."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, cast
+
+import agents
+from agents import Agent, RunConfig, Runner, TResponseInputItem
+from pydantic_core import to_jsonable_python
+
+from worker_agent.errors import PermanentError
+from worker_agent.integrations.common import snapshot, steps
+from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
+from worker_agent.integrations.common.history import Json
+from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
+from worker_agent.integrations.openai_agents.session import StateSession, results_of
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.context import Context
+
+
+async def run(
+    ctx: Context,
+    agent: Agent[Any],
+    input: str | list[TResponseInputItem],
+    *,
+    session: StateSession | None = None,
+    stream: bool | None = None,
+    approve: Approver = ask_caller,
+    run_config: RunConfig | None = None,
+    **options: Any,
+) -> agents.RunResult | agents.RunResultStreaming:
+    """Run an agent like `Runner.run`, with each model call and function tool as a step, and each approval as a wait.
+
+    Args:
+        ctx: The handler's context.
+        agent: The agent that starts the conversation.
+        input: The user's message, or a list of input items.
+        session: The conversation. The turn is stored as it happens, so it outlasts a cancellation or a failure.
+        stream: Also emit the model's text to the task's caller as it arrives. By default, only in a thread.
+        approve: Decides on each tool call that needs an approval.
+        run_config: As for `Runner.run`.
+        **options: Other arguments of `Runner.run`, such as `context`, `hooks` and `max_turns`.
+
+    Raises:
+        PermanentError: The agent uses something that a replay would repeat or skip.
+    """
+    whole = StreamedRun(ctx, agent, input, _session=session, _approve=approve, _config=run_config, _options=options)
+    async for _ in whole._events(stream=stream, has_reader=False):
+        pass
+    return cast(agents.RunResult, whole._result)
+
+
+def run_streamed(
+    ctx: Context,
+    agent: Agent[Any],
+    input: str | list[TResponseInputItem],
+    *,
+    session: StateSession | None = None,
+    approve: Approver = ask_caller,
+    run_config: RunConfig | None = None,
+    **options: Any,
+) -> StreamedRun:
+    """See `run`."""
+    return StreamedRun(ctx, agent, input, _session=session, _approve=approve, _config=run_config, _options=options)
+
+
+@dataclass
+class StreamedRun:
+    """What `run_streamed` returns. Once the events have begun, it has the attributes of `RunResultStreaming`."""
+
+    _ctx: Context
+    _agent: Agent[Any]
+    _input: str | list[TResponseInputItem]
+    _session: StateSession | None
+    _approve: Approver
+    _config: RunConfig | None
+    _options: dict[str, Any]
+    _result: Any = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self._result is None:
+            raise AttributeError(f"the run has no {name} yet; read its stream_events() first")
+        return getattr(self._result, name)
+
+    def stream_events(self) -> AsyncGenerator[agents.StreamEvent, None]:
+        """Run the agent, and yield its events as they happen. A replay yields them again."""
+        return self._events(stream=False, has_reader=True)
+
+    async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent, None]:
+        config = self._checked_config()
+        current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
+        opening = await self._open(current, stream)
+        session = opening.session
+        agent = self._agent
+        start: Any = opening.input
+        options = self._options | {"session": session}
+        try:
+            if session:
+                agent = await session._begin(current, agent, opening.stored_items)
+            current.seen = snapshot.snapshot(current.context)
+            while True:  # The runner returns at each request for approvals, and is then called again.
+                token = await steps.draw_token(self._ctx, f"{self._agent.name}: run", digest(opening.stored_items))
+                current.token = token.value
+                # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
+                current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
+                options["run_config"] = current.config
+                with steps.setting(current_call, current):
+                    if current.stream is not False or has_reader:
+                        self._result = current.result = Runner.run_streamed(agent, start, **options)
+                    else:
+                        self._result = await Runner.run(agent, start, **options)
+                if current.result:
+                    async for event in current.result.stream_events():
+                        yield event
+                if not self._result.interruptions:
+                    break
+                start = self._result.to_state()
+                options.pop("context", None)  # The state has it, together with the approvals.
+                await self._ask(current, start, self._result.interruptions)
+            await self._store_end(current)
+        finally:
+            await self._close(current, session)
+
+    def _checked_config(self) -> RunConfig:
+        """Return the run's configuration. Raises PermanentError for what a replay could not repeat."""
+        if not isinstance(self._session, StateSession | None):
+            raise PermanentError(
+                f"a replay would add each message to a {type(self._session).__name__} again; use StateSession"
+            )
+        config = RunConfig(**self._config) if isinstance(self._config, dict) else self._config or RunConfig()
+        if config.sandbox:
+            raise PermanentError("a replay cannot restore a sandbox; use shell_tool(), or Runner.run in one ctx.step")
+        return config
+
+    async def _open(self, current: RunnerCall, stream: bool | None) -> _Opening:
+        """Decide whether the run produces a thread's reply, and if so, add the thread's input to its own."""
+        adapter = Adapter(self._ctx)
+        session = self._session
+        items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
+        if not self._ctx.thread:
+            current.stream = bool(stream)
+            return _Opening(self._input, items, session)
+
+        may_be_shown = current.has_reader or stream is not False
+        is_reply = may_be_shown and adapter.is_own_message(self._input) and self._agent.output_type in (None, str)
+        is_nested = bool(current_call.get() or adapter.step_name)
+        if is_nested or not (is_reply or session or stream):
+            return _Opening(self._input, items, session)
+
+        current.transcript = ToolCallTracker(adapter)
+        current.stream = stream
+        provider_has_history = self._options.get("conversation_id") or self._options.get("previous_response_id")
+        if is_reply and not session and not provider_has_history:
+            session = StateSession(self._ctx, resume=False)
+        said, files = await adapter.thread_input()
+        earlier = [{"role": "assistant", "content": each} for each in said] if session else []
+        # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
+        sent = [_with_files(self._input, files)] if files and isinstance(self._input, str) else items
+        return _Opening([*earlier, *sent], [*earlier, *items], session)
+
+    async def _ask(
+        self, current: RunnerCall, state: agents.RunState[Any], items: list[agents.ToolApprovalItem]
+    ) -> None:
+        """Get the decisions on some tool calls, and enter them in the state from which the runner continues."""
+        calls = [PendingCall(each.call_id or "", each.qualified_name or "", _arguments(each)) for each in items]
+        denials = await decide(
+            self._ctx, calls, approve=self._approve, run=current.token, turn=current.turn, transcript=current.transcript
+        )
+        for item, denial in zip(items, denials, strict=True):
+            if denial:
+                state.reject(item, rejection_message=denial)
+            else:
+                state.approve(item)
+
+    async def _store_end(self, current: RunnerCall) -> None:
+        if current.transcript:
+            await current.transcript.add_results(results_of(self._result.to_input_list()))
+        turn = current.turn
+        # After `cancel`, the SDK's items may lack tool calls that have run.
+        if turn and (self._result.final_output is not None or len(current.added) > len(turn.messages)):
+            await turn.save(current.added, is_end=True)
+
+    async def _close(self, current: RunnerCall, session: StateSession | None) -> None:
+        if current.result and not current.result.is_complete:
+            current.result.cancel()
+        if session and session._run is current:
+            session._run = None
+        if self._config is None:  # The default provider belongs to this run alone.
+            await current.config.model_provider.aclose()
+
+
+class _Opening(NamedTuple):
+    """How a turn begins."""
+
+    input: Any
+    """What the runner gets."""
+    stored_items: list[Json]
+    """What the session stores of that, which is all but the attachments."""
+    session: StateSession | None
+
+
+def _arguments(item: agents.ToolApprovalItem) -> Any:
+    """Return a call's arguments, as text if they are not JSON."""
+    with suppress(ValueError):
+        return json.loads(item.arguments or "{}")
+    return item.arguments
+
+
+def _with_files(text: str, files: list[Json]) -> Json:
+    """Return a user's message with attachments, which are content parts of Chat Completions."""
+    content: list[Json] = [{"type": "input_text", "text": text}] if text else []
+    for file in files:
+        if "text" in file:
+            content.append({"type": "input_text", "text": file["text"]})
+        else:
+            content.append({"type": "input_image", "image_url": file["image_url"]["url"], "detail": "auto"})
+    return {"role": "user", "content": content}

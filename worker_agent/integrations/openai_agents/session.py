@@ -1,0 +1,139 @@
+"""Keep a conversation in the user's state, behind the SDK's session interface."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from typing import Any
+
+import agents
+from agents import Agent, TResponseInputItem
+from pydantic_core import to_jsonable_python
+
+from worker_agent.errors import PermanentError
+from worker_agent.integrations.common import snapshot
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
+from worker_agent.integrations.openai_agents.runner_call import RunnerCall
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.sdk.context import Context
+
+
+class StateSession(agents.SessionABC):
+    """A conversation in the user's state.
+
+    Args:
+        ctx: The handler's context.
+        key: The state key.
+        resume: Start a turn with the last turn's agent, and with the changes that earlier turns made to the context.
+    """
+
+    def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
+        self.session_id = digest([ctx.user, key])
+        self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls))
+        self._resume = resume
+        self._run: RunnerCall | None = None
+        self._stored: list[Any] = []
+        """During a turn: the conversation as it was at the start."""
+
+    async def get_items(self, limit: int | None = None) -> list[TResponseInputItem]:
+        """Return the last `limit` items, or all, oldest first."""
+        items = [*self._stored, *self._run.added] if self._run else (await self._log.read()).messages
+        if limit is None and self.session_settings:
+            limit = self.session_settings.limit
+        return items if limit is None or limit < 0 else items[max(0, len(items) - limit) :]
+
+    async def add_items(self, items: list[TResponseInputItem]) -> None:
+        """Add items to the end."""
+        if self._run:
+            self._run.added += to_jsonable_python(items)
+        elif items:
+            await TurnLog(self._log).save(to_jsonable_python(items), is_end=True)
+
+    async def pop_item(self) -> TResponseInputItem | None:
+        """Remove the last item and return it, or None if there is none. During a turn, only its own items count."""
+        items: list[Any] = self._run.added if self._run else (await self._log.read()).messages
+        if items and not self._run:
+            await self._log.pop()
+        return items.pop() if items else None
+
+    async def clear_session(self) -> None:
+        """Delete the conversation, including a turn that is running."""
+        await self._log.clear()
+
+    async def _begin(self, current: RunnerCall, agent: Agent[Any], items: list[Json]) -> Agent[Any]:
+        """Start a turn with its input. Restore the context, and return the agent that answers."""
+        if self._run:
+            raise PermanentError("two runs use one StateSession at the same time; give each its own")
+        self._run = current
+        conversation = await self._log.read()
+        self._stored = conversation.messages
+        current.turn = TurnLog(self._log, digest(items))
+        if self._resume:
+            carried = _CarriedState(current, agent, conversation.state)
+            current.turn.state = carried.changes
+            current.agent = agent = carried.first_agent
+        await current.turn.save(items)
+        return agent
+
+
+class _CarriedState:
+    """What one turn hands on to the next: the agent that answers, and the changes to the context.
+
+    Creating it applies the `state` that earlier turns have left.
+    """
+
+    def __init__(self, current: RunnerCall, given_agent: Agent[Any], state: Json) -> None:
+        self._current = current
+        self._given_agent = given_agent
+        self._agent_key = f"agent after {given_agent.name}"
+        self._context_prefix = f"context {type(current.context).__name__} "
+        for key, change in state.items():
+            if key.startswith(self._context_prefix):
+                with suppress(ValueError, AttributeError):  # A deployment has changed the field.
+                    snapshot.apply(current.context, change)
+        self.first_agent = _find_agent(given_agent, state.get(self._agent_key))
+        self._before = snapshot.snapshot(current.context)
+        self._changed_slots: dict[snapshot.Slot, bool] = {}
+
+    def changes(self) -> Json:
+        """Return the state that this turn has changed so far."""
+        context = self._current.context
+        self._changed_slots.update(snapshot.changed_slots(self._before, snapshot.snapshot(context)))
+        kept = {
+            slot: is_in_place for slot, is_in_place in self._changed_slots.items() if snapshot.is_data(context, slot)
+        }
+        changes, _ = snapshot.describe(context, kept)
+        state: Json = {self._context_prefix + json.dumps(snapshot.slot_of(change)): change for change in changes}
+        last_agent = self._current.agent or self.first_agent
+        if last_agent is not self._given_agent or self.first_agent is not self._given_agent:
+            state[self._agent_key] = last_agent.name
+        return state
+
+
+def results_of(items: Any) -> Json:
+    """Return the results of the tool calls among some items, by their ids."""
+    return {each["call_id"]: each["output"] for each in items if each.get("type") == "function_call_output"}
+
+
+def _find_agent(first: Agent[Any], name: str | None) -> Agent[Any]:
+    """Return the agent of this name that handoffs lead to, or else the first."""
+    found = [first]
+    for agent in found:  # The list grows on the way.
+        if agent.name == name:
+            return agent
+        for handoff in agent.handoffs:
+            target = handoff if isinstance(handoff, Agent) else handoff._agent_ref and handoff._agent_ref()
+            if isinstance(target, Agent) and all(target is not old for old in found):
+                found.append(target)
+    return first
+
+
+def _answer_calls(items: list[Json], results: Json) -> list[Json]:
+    """See `Format.answer`."""
+    answered = results_of(items)
+    call_ids = [each["call_id"] for each in items if each.get("type") == "function_call"]
+    return [
+        {"type": "function_call_output", "call_id": call_id, "output": results.get(call_id, OUTCOME_UNKNOWN)}
+        for call_id in call_ids
+        if call_id not in answered
+    ]

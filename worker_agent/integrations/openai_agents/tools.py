@@ -1,0 +1,275 @@
+"""Make each call of a function tool a step."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any, NamedTuple, TypeVar
+
+import agents
+from agents import FunctionTool
+from agents.mcp._compat import result_is_error
+from agents.mcp.util import MCPUtil
+from agents.run_internal import tool_execution
+from agents.tool import _FunctionToolInvocationResult, _invoke_function_tool_with_metadata
+from agents.tool import maybe_invoke_function_tool_failure_error_function as format_tool_error
+from agents.tool_context import ToolContext
+from pydantic_core import to_jsonable_python
+
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.blobs.reference import VALUE_BYTES_MAX
+from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
+from worker_agent.integrations.common import steps
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
+from worker_agent.integrations.common.shell import make_shell
+from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
+from worker_agent.runtime.outages import find_outage
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.values.payloads import ResultType
+from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.steps import Step
+
+Tool = TypeVar("Tool", bound=FunctionTool)
+
+_REPEATABLE = "_is_repeatable"
+_OPTIONS = "_step_options"
+_REMEDY = "@repeatable"
+_UNCHECKED = "This call has finished. Its result is withheld, because its guardrails have not passed it."
+_STRUCTURED_OUTPUTS = (agents.ToolOutputText, agents.ToolOutputImage, agents.ToolOutputFileContent)
+
+_extract_custom_data = MCPUtil._extract_custom_data
+
+
+def install() -> None:
+    """Wrap the SDK's functions around a tool call."""
+    MCPUtil._extract_custom_data = _see_mcp_result  # type: ignore[method-assign]
+    vars(tool_execution)["_invoke_function_tool_with_metadata"] = _invoke_tool
+    vars(sys.modules["agents.tool"])["maybe_invoke_function_tool_failure_error_function"] = _format_tool_error
+
+
+def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) -> FunctionTool:
+    """Return the tool `shell`, which runs the model's commands in the sandbox on the user's workspace.
+
+    Args:
+        timeout_s: When a command is killed.
+        env: Variables to add for each command.
+    """
+    return step_options(workspace=True)(agents.function_tool(make_shell(timeout_s, env), failure_error_function=None))
+
+
+def step_options(**options: Any) -> Callable[[Tool], Tool]:
+    """Give a function tool's step options. Put this above `@function_tool`.
+
+    Args:
+        **options: Those of `Step`, and `workspace=True` to open `ctx.workspace()` around the step.
+    """
+
+    def decorate(tool: Tool) -> Tool:
+        setattr(tool, _OPTIONS, options)
+        return tool
+
+    return decorate
+
+
+def repeatable(tool: Tool) -> Tool:
+    """Run a function tool outside a step, and therefore again in every replay. Put this above `@function_tool`.
+
+    Such a tool may change `ctx.state`, wait, and put anything into the run's context. It must be deterministic, like a
+    handler, and put its other effects in `ctx.step`. The tools of an agent that has one run one at a time.
+
+    Args:
+        tool: The function tool.
+    """
+    setattr(tool, _REPEATABLE, True)
+    return tool
+
+
+async def _invoke_tool(
+    *, function_tool: FunctionTool, context: ToolContext[Any], arguments: str
+) -> _FunctionToolInvocationResult:
+    current = current_call.get()
+    if current:
+        return await _Invocation(current, function_tool, context=context, arguments=arguments).run()
+    return await _invoke_function_tool_with_metadata(function_tool=function_tool, context=context, arguments=arguments)
+
+
+class _Outcome(NamedTuple):
+    """What a tool's step records."""
+
+    output_json: str
+    is_typed: bool
+    """Whether to restore the output as the tool's annotated type."""
+    is_sdk_error: bool
+    custom_data: Any
+    has_failed: bool
+    """Whether the output is the text of an exception."""
+
+
+class _Invocation:
+    """One call of a function tool inside a durable run."""
+
+    def __init__(self, current: RunnerCall, tool: FunctionTool, *, context: ToolContext[Any], arguments: str) -> None:
+        self._current = current
+        self._tool = tool
+        self._context = context
+        self._arguments = arguments
+        self._call_id = context.tool_call_id
+        self._place = [current.token, context.tool_call_id, arguments]
+        self._inner = RunnerCall(current.ctx, config=current.config, context=context.context, token=digest(self._place))
+        """For the agents that the tool runs."""
+
+    async def run(self) -> _FunctionToolInvocationResult:
+        """Run the tool, or replay it."""
+        ctx = self._current.ctx
+        options = dict(getattr(self._tool, _OPTIONS, {}))
+        opens_workspace = options.pop("workspace", False)
+        # Otherwise, a step that runs beside a repeatable tool would record its change to the context.
+        is_ordered = any(hasattr(each, _REPEATABLE) for each in getattr(self._context.agent, "tools", ()))
+        async with (
+            self._current.running_in_order() if is_ordered else nullcontext(),
+            ctx.workspace() if opens_workspace else nullcontext(),
+            steps.tool_call(ctx),
+        ):
+            # An agent's own calls are steps, and it may stop for an approval.
+            if self._tool._is_agent_tool or hasattr(self._tool, _REPEATABLE):
+                return await self._run_outside_a_step()
+            step = Step(f"tool {self._tool.qualified_name}", **options)
+            shared = steps.Shared(self._context.context, "context", _REMEDY)
+            if not is_ordered:
+                steps.check_shared(ctx, shared)
+            return await self._run_as_step(step, shared)
+
+    async def _invoke(self) -> _FunctionToolInvocationResult:
+        with steps.setting(current_call, self._inner):
+            return await _invoke_function_tool_with_metadata(
+                function_tool=self._tool, context=self._context, arguments=self._arguments
+            )
+
+    async def _run_outside_a_step(self) -> _FunctionToolInvocationResult:
+        current = self._current
+        with Adapter(current.ctx).acting_for_handler():
+            result = await self._invoke()
+        if current.turn:
+            await current.turn.report(self._for_history(result))
+        if current.transcript and self._inner.has_failed:
+            current.transcript.fail(self._call_id)
+        return result
+
+    async def _run_as_step(self, step: Step, shared: steps.Shared) -> _FunctionToolInvocationResult:
+        current = self._current
+        try:
+            recorded = await steps.run_tool(
+                current.ctx,
+                step,
+                self._invoke_and_record,
+                place=self._place,
+                shared=shared,
+                turn=current.turn,
+                results=lambda recorded: self._for_history(self._restore(recorded)),
+                transcript=current.transcript,
+                shown=self._for_transcript,
+            )
+            return self._restore(recorded)
+        except Exception as error:
+            if current.transcript:
+                current.transcript.fail(self._call_id)
+            if isinstance(error, OutcomeUnknown | StepTimeout):
+                return _FunctionToolInvocationResult(OUTCOME_UNKNOWN, True)
+            if not step.retries or _is_outage(self._tool, error):
+                raise
+            # `_format_tool_error` has let this error through for the retries, which are now used up.
+            text = await format_tool_error(function_tool=self._tool, context=self._context, error=error)
+            if text is None:
+                raise
+            return _FunctionToolInvocationResult(text, True)
+
+    async def _invoke_and_record(self) -> list[Any]:
+        result = await self._invoke()
+        output_json, is_typed = _store_output(self._tool, result.output)
+        outcome = _Outcome(
+            output_json=output_json,
+            is_typed=is_typed,
+            is_sdk_error=result.is_sdk_generated_error,
+            custom_data=self._context._custom_data,
+            has_failed=self._inner.has_failed,
+        )
+        return list(outcome)
+
+    def _restore(self, recorded: list[Any]) -> _FunctionToolInvocationResult:
+        outcome = _Outcome(*recorded)
+        self._context._custom_data = outcome.custom_data
+        decode = _result_type(self._tool).decode if outcome.is_typed else json.loads
+        return _FunctionToolInvocationResult(decode(outcome.output_json), outcome.is_sdk_error)
+
+    def _for_history(self, result: _FunctionToolInvocationResult) -> Json:
+        """Return what a later turn learns of the call, if this turn is cut off."""
+        if self._tool.tool_output_guardrails or not self._context.tool_call:
+            return {self._call_id: _UNCHECKED}
+        item = agents.ItemHelpers.tool_call_output_item(self._context.tool_call, result.output)
+        return {self._call_id: to_jsonable_python(item["output"])}
+
+    def _for_transcript(self, recorded: list[Any]) -> Json:
+        """Return what the thread shows at once. A guarded result is shown with the next model call."""
+        outcome = _Outcome(*recorded)
+        if outcome.is_sdk_error or outcome.has_failed:
+            return {self._call_id: FAILED}
+        if self._tool.tool_output_guardrails:
+            return {}
+        return self._for_history(self._restore(recorded))
+
+
+async def _format_tool_error(*, function_tool: FunctionTool, context: Any, error: BaseException) -> str | None:
+    """Return what the model is told about a tool's error, or None to raise it because it is to be tried again."""
+    current = current_call.get()
+    if current:
+        if _is_outage(function_tool, error) or getattr(function_tool, _OPTIONS, {}).get("retries"):
+            return None
+        current.has_failed = True
+    return await format_tool_error(function_tool=function_tool, context=context, error=error)
+
+
+async def _see_mcp_result(**call: Any) -> Any:
+    """Record that an MCP server has returned an error, which the SDK passes on like any result."""
+    current = current_call.get()
+    if current and result_is_error(call["result"]):
+        current.has_failed = True
+    return await _extract_custom_data(**call)
+
+
+def _is_outage(tool: FunctionTool, error: BaseException) -> bool:
+    """Return whether a tool's error should make the task wait for an outage to end.
+
+    A provider's error does not if the tool has its own `failure_error_function`, which is the application's fallback.
+    """
+    is_default = (
+        tool._use_default_failure_error_function or tool._failure_error_function is agents.default_tool_error_function
+    )
+    return bool(find_outage(error)) and (is_default or isinstance(error, Outage))
+
+
+def _result_type(tool: FunctionTool) -> ResultType:
+    return ResultType.of(tool.__wrapped__) if hasattr(tool, "__wrapped__") else ResultType()
+
+
+def _store_output(tool: FunctionTool, output: Any) -> tuple[str, bool]:
+    """Return a tool's output as JSON, and whether to restore it as its annotated type.
+
+    The model is shown `str(output)`, so that must stay the same. If no restored value has it, only that text is kept.
+    """
+    with suppress(TypeError, ValueError):
+        text = json.dumps(output)
+        if repr(json.loads(text)) == repr(output):
+            return text, False
+    result_type = _result_type(tool)
+    if result_type.is_annotated:
+        with suppress(InvalidRequest):
+            text, restored = result_type.store(output, "the output", VALUE_BYTES_MAX)
+            if str(restored) == str(output):
+                return text, True
+    items = output if isinstance(output, list | tuple) else [output]
+    if tool.output_json_schema or any(isinstance(each, _STRUCTURED_OUTPUTS) for each in items):
+        return json.dumps(to_jsonable_python(output, exclude_none=not tool.output_json_schema)), False
+    return json.dumps(str(output)), False
