@@ -33,6 +33,7 @@ from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.dev.machine import load_config
+from coordinator.dev.stand_in import running_stand_in
 from coordinator.dev.terminal import Terminal
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 
@@ -49,6 +50,12 @@ KEYS_MIN = 1_000
 )
 @click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 1, or as many as before).")
 @click.option("--full", is_flag=True, help="Start three masters, three workers and fifteen example jobs.")
+@click.option(
+    "--stand-in",
+    "uses_stand_in",
+    is_flag=True,
+    help="Answer model calls with a local stand-in for OpenAI, Anthropic and Gemini. Needs no key, and uses none.",
+)
 @click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
 @click.option(
     "--dir",
@@ -74,6 +81,7 @@ def dev(
     app: str | None,
     workers: int | None,
     full: bool,
+    uses_stand_in: bool,
     consul: bool,
     directory: Path | None,
     is_demo: bool,
@@ -97,14 +105,15 @@ def dev(
     \b
     Examples:
       clusterctl dev --app my_agent:app --workers 5
+      clusterctl dev --app my_agent:app --stand-in
       clusterctl dev --demo
       clusterctl dev --check
     """
     check_extra("server", "a local cluster")
     if session.config_path or session.addresses:
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
-    if is_check and (app or consul or workers):
-        raise click.UsageError("--check cannot be combined with --app, --consul or --workers")
+    if is_check and (app or consul or uses_stand_in or workers):
+        raise click.UsageError("--check cannot be combined with --app, --consul, --stand-in or --workers")
     if is_demo and (app or is_check):
         raise click.UsageError("--demo cannot be combined with --app or --check")
     if keys and not is_check:
@@ -117,7 +126,17 @@ def dev(
             return 0 if _run_check(directory, _read_keys(keys)) else 1
         if is_demo:
             directory, app, workers = directory or state_directory() / "demo", EXAMPLE_APP, workers or demo.WORKERS
-        _run_cluster(directory or quickstart_config().parent, app, workers, consul, is_demo, full)
+        # It starts first, because an app may create its clients when it is imported.
+        with running_stand_in() if uses_stand_in else contextlib.nullcontext("") as stand_in_url:
+            _run_cluster(
+                directory or quickstart_config().parent,
+                app=app,
+                workers=workers,
+                use_consul=consul,
+                is_demo=is_demo,
+                is_full=full,
+                stand_in_url=stand_in_url,
+            )
     except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
@@ -142,7 +161,14 @@ def stop_cluster(cluster: LocalCluster, daemon_ids: Sequence[str] | None = None)
 
 
 def _run_cluster(
-    directory: Path, app: str | None, workers: int | None, use_consul: bool, is_demo: bool, is_full: bool
+    directory: Path,
+    *,
+    app: str | None,
+    workers: int | None,
+    use_consul: bool,
+    is_demo: bool,
+    is_full: bool,
+    stand_in_url: str,
 ) -> None:
     saved = load_config(directory, quickstart.MARKER_NAME)
     if is_full and saved and len(saved.masters) == 1:
@@ -185,7 +211,11 @@ def _run_cluster(
             quickstart.wait_serving(cluster, client, worker_ids)
             with running_dashboard(cluster, DASHBOARD_PORT) as address:
                 link = sign_in_link(cluster.client().tokens, address)
-                echo(_summary(cluster, worker_ids, consul, app, tasks, link))
+                echo(
+                    _summary(
+                        cluster, worker_ids, consul=consul, app=app, tasks=tasks, link=link, stand_in_url=stand_in_url
+                    )
+                )
                 if is_demo:
                     for line in demo.run(client):
                         echo(line)
@@ -199,7 +229,14 @@ def _run_cluster(
 
 
 def _summary(
-    cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None, app: str, tasks: Schemas, link: str
+    cluster: LocalCluster,
+    worker_ids: Sequence[str],
+    *,
+    consul: ConsulAgent | None,
+    app: str,
+    tasks: Schemas,
+    link: str,
+    stand_in_url: str,
 ) -> str:
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
     gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
@@ -210,6 +247,7 @@ def _summary(
         f"  dashboard  {link} (signs you in once, within 15 minutes)",
         *([f"  gateway    {gateway}"] if instance.gateway_address else []),
         *([f"  Consul     {consul.ui_url}"] if consul else []),
+        *([f"  models     {stand_in_url} (a stand-in, which only repeats what it is told)"] if stand_in_url else []),
         "",
         "Try, in another terminal:",
         *(f"  {command} {example}" for example in examples),

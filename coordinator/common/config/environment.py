@@ -9,6 +9,8 @@ from coordinator.common.config.toml import KeyPath
 PREFIX = "CLUSTER__"
 CONFIG_VARIABLE = "CLUSTER_CONFIG"
 CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+REPLACED_URL_VARIABLE = "STAND_IN_REPLACES_URL"
+"""Set while the stand-in model replaces the providers. It holds the address that OPENAI_BASE_URL had before."""
 
 
 def defines_masters() -> bool:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from coordinator.common.config.environment import REPLACED_URL_VARIABLE
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 
@@ -94,6 +95,11 @@ class Accounts:
 
     def __init__(self, settings: LlmSettings) -> None:
         self._settings = settings
+        self._replaced_url = ""
+        if os.environ.get(REPLACED_URL_VARIABLE):
+            # The stand-in model takes every request, through the API that the real address would get.
+            self._replaced_url = settings.base_url or os.environ[REPLACED_URL_VARIABLE]
+            self._settings = replace(settings, base_url="", api_key="", api_key_file="")
 
     def parse(self, model: str) -> ModelName:
         """Return the API and the provider's own name for a model."""
@@ -107,7 +113,7 @@ class Accounts:
     @property
     def is_at_openai(self) -> bool:
         """Whether the address for OpenAI's APIs is OpenAI's own, or Azure's service for its models."""
-        host = urlsplit(self.url(OPENAI)).hostname or ""
+        host = urlsplit(self._replaced_url or self.url(OPENAI)).hostname or ""
         return host.endswith((".openai.com", ".openai.azure.com"))
 
     def url(self, provider: Provider) -> str:

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 class StandInModel:
     """A local model provider that follows a script, and refuses the requests that real providers refuse.
 
-    It serves OpenAI's Chat Completions, Responses and Completions, Anthropic's Messages and Gemini's generateContent,
-    to any client. The model's name in a request decides which rules apply. It has a context window and a prompt cache,
-    and cuts a reply at the request's token limit. A token is four characters.
+    It serves OpenAI's Responses, Chat Completions, Completions and embeddings, Anthropic's Messages and Gemini's
+    generateContent, to any client. The model's name in a request decides which rules apply. It has a context window
+    and a prompt cache, and cuts a reply at the request's token limit. A token is four characters.
 
     Pass it to `AppTester`, or run it with `with` and point clients at its `environment`. It has its own thread, so
     blocking and async tests can both use it.
@@ -129,7 +129,7 @@ class ServerThread:
 
     def _run(self, server: Server, listener: socket.socket) -> None:
         async def serve() -> None:
-            async with server.serving(listener):
+            async with server.listening(listener):
                 await self._stopping.wait()
 
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
+from coordinator.dev.stand_in import replace_providers
 from worker_agent.runtime.llm.accounts import PROVIDERS
 from worker_agent.testing.stand_in.model import StandInModel
 
@@ -26,7 +27,8 @@ def redirected_to(model: StandInModel) -> Iterator[None]:
 
     urls = [os.environ.get(provider.url_variable) or provider.default_url for provider in PROVIDERS]
     hosts = {urlsplit(url).netloc for url in urls}
-    with model, patch.dict(os.environ, model.environment), ExitStack() as patches:
+    with model, patch.dict(os.environ), ExitStack() as patches:
+        replace_providers(model.environment)
         # A library that has not been imported has no clients yet.
         for library in filter(None, map(sys.modules.get, _HTTP_LIBRARIES)):
             for client in (library.Client, library.AsyncClient):

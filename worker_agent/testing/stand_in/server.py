@@ -7,7 +7,7 @@ import json
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 
 from aiohttp import web
@@ -15,14 +15,14 @@ from aiohttp import web
 from worker_agent.testing.stand_in.answer import Answer, generate
 from worker_agent.testing.stand_in.apis import chat
 from worker_agent.testing.stand_in.apis.base import Api, Event, Received
+from worker_agent.testing.stand_in.apis.embeddings import embed
 from worker_agent.testing.stand_in.apis.gemini import GeminiApi
 from worker_agent.testing.stand_in.apis.messages import MessagesApi
 from worker_agent.testing.stand_in.apis.responses import ResponsesApi
 from worker_agent.testing.stand_in.cache import PrefixCache
-from worker_agent.testing.stand_in.request import ModelRequest, Refusal
+from worker_agent.testing.stand_in.request import Json, ModelRequest, Refusal
 from worker_agent.testing.stand_in.script import HttpError, ModelReply
 
-_BODY_BYTES_MAX = 2**28
 _FAILURE = "The stand-in model was told to fail."
 _TOKEN_COUNTS = {"/count_tokens": "input_tokens", "/input_tokens": "input_tokens", ":countTokens": "totalTokens"}
 """The field of the result, by the end of a path that only counts tokens."""
@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 class Server:
-    """Answers HTTP requests on the current event loop."""
+    """Answers HTTP requests on the current event loop. A subclass can replace the steps after the checks."""
 
     def __init__(
         self,
@@ -43,6 +43,8 @@ class Server:
     ) -> None:
         self.context_tokens = context_tokens
         self.refusals: list[str] = []
+        self.headers = {"Connection": "close"}
+        """Sent with every response. Frameworks share one client, whose idle connections outlive a test's event loop."""
         self._next_reply = next_reply
         self._api_key = api_key
         self._word_delay_s = word_delay_s
@@ -53,6 +55,7 @@ class Server:
         gemini = GeminiApi()
         self._apis: dict[str, Api] = {
             "/chat/completions": self._chat,
+            "/embeddings": self._chat,
             "/completions": chat.CompletionsApi(),
             "/responses": responses,
             "/responses/input_tokens": responses,
@@ -64,9 +67,9 @@ class Server:
         }
 
     @asynccontextmanager
-    async def serving(self, listener: socket.socket) -> AsyncIterator[None]:
+    async def listening(self, listener: socket.socket) -> AsyncIterator[None]:
         """Accept connections until the block ends."""
-        server = web.Server(self.respond, handler_cancellation=True, access_log=None)
+        server = web.Server(self._receive, handler_cancellation=True, access_log=None)
         runner = web.ServerRunner(server, shutdown_timeout=0.1)
         await runner.setup()
         await web.SockSite(runner, listener).start()
@@ -79,29 +82,42 @@ class Server:
         """Return the API that serves a path."""
         return next((api for ending, api in self._apis.items() if path.endswith(ending)), None)
 
-    async def respond(self, http: web.BaseRequest) -> web.StreamResponse:
-        """Answer one request."""
+    async def respond(self, http: web.BaseRequest, content: bytes) -> web.StreamResponse:
+        """Check a request, and answer or refuse it."""
         api = self.find_api(http.path)
         if api is None or http.method != "POST":
             unknown = Refusal(f"The stand-in model does not serve {http.method} {http.path}.", status=404)
             return self._refuse(self._chat, unknown)
         try:
-            request = self._accept(api, http, await http.clone(client_max_size=_BODY_BYTES_MAX).read())
+            api_key = self.authenticate(http, api)
+            with _refusing_malformed():
+                body = json.loads(content)
+                if http.path.endswith("/embeddings"):
+                    return self._json(embed(body))
+                request = api.parse(Received(path=http.path, headers=http.headers, body=body, api_key=api_key))
             for ending, field in _TOKEN_COUNTS.items():
                 if http.path.endswith(ending):
-                    return _closing(web.json_response({field: request.input_tokens}))
+                    return self._json({field: request.input_tokens})
             if request.input_tokens > self.context_tokens:
                 raise api.too_long(request.input_tokens, self.context_tokens)
         except Refusal as refusal:
             return self._refuse(api, refusal)
         try:
             return await self.reply(http, api, request)
-        except ConnectionError:  # The client has left.
-            raise asyncio.CancelledError from None
+        except ConnectionError:  # Nobody is left to answer.
+            _disconnect(http)
+            return web.Response()
         except Exception as error:
             # A status of 500 would look like an outage, for which a task waits.
             _log.exception("the stand-in model's script failed")
             return self._refuse(api, Refusal(f"The stand-in model's script failed: {error!r}"))
+
+    def authenticate(self, http: web.BaseRequest, api: Api) -> str:
+        """Return a request's key. Raises Refusal."""
+        api_key = api.find_key(http.headers, http.query)
+        if self._api_key and api_key != self._api_key:
+            raise api.wrong_key(api_key)
+        return api_key
 
     async def reply(self, http: web.BaseRequest, api: Api, request: ModelRequest) -> web.StreamResponse:
         """Answer a request that has passed the checks."""
@@ -109,8 +125,8 @@ class Server:
             return self._complete_batch(api, request)
         reply = self._next_reply(request)
         if isinstance(reply, HttpError):
-            return _scripted_error(api, reply)
-        answer = self._generate(api, request, reply)
+            return self._fail(api, reply)
+        answer = self.generate(api, request, reply)
         if request.is_streamed:
             events = api.stream(request, answer)
             return await self._stream(http, api, events, reply=reply, break_chars=answer.break_chars)
@@ -118,28 +134,30 @@ class Server:
         if reply.hold:
             await reply.hold.stall()
         if reply.fault == "error_event":
-            return _scripted_error(api, HttpError(500))
+            return self._fail(api, HttpError(500))
         if reply.fault in ("early_end", "disconnect"):
             _disconnect(http)
-        return _closing(web.json_response(api.render(request, answer)))
+        return self._json(api.render(request, answer))
 
-    def _accept(self, api: Api, http: web.BaseRequest, content: bytes) -> ModelRequest:
-        api_key = api.find_key(http.headers, http.query)
-        if self._api_key and api_key != self._api_key:
-            raise api.wrong_key(api_key)
-        try:
-            return api.parse(Received(path=http.path, headers=http.headers, body=json.loads(content), api_key=api_key))
-        except KeyError as error:
-            raise Refusal(f"Missing required parameter: {error}.") from None
-        except (AttributeError, IndexError, TypeError, ValueError) as error:
-            raise Refusal(f"The request is malformed: {error}.") from None
+    def generate(self, api: Api, request: ModelRequest, reply: ModelReply) -> Answer:
+        """Return the answer to a request, and update the cache."""
+        return generate(request, reply, api.use_cache(self._cache, request))
+
+    async def _receive(self, http: web.BaseRequest) -> web.StreamResponse:
+        return await self.respond(http, await http.content.read())
+
+    def _json(self, body: Json, status: int = 200) -> web.Response:
+        return web.json_response(body, status=status, headers=self.headers)
+
+    def _fail(self, api: Api, error: HttpError) -> web.Response:
+        response = self._json(api.render_error(Refusal(error.message, status=error.status)), error.status)
+        if error.retry_after_s is not None:
+            response.headers["Retry-After"] = f"{error.retry_after_s:g}"
+        return response
 
     def _refuse(self, api: Api, refusal: Refusal) -> web.Response:
         self.refusals.append(refusal.message)
-        return _closing(web.json_response(api.render_error(refusal), status=refusal.status))
-
-    def _generate(self, api: Api, request: ModelRequest, reply: ModelReply) -> Answer:
-        return generate(request, reply, api.use_cache(self._cache, request))
+        return self._json(api.render_error(refusal), status=refusal.status)
 
     def _complete_batch(self, api: Api, batch: ModelRequest) -> web.Response:
         """Answer each prompt of a batch with its own entry of the script."""
@@ -148,16 +166,15 @@ class Server:
             request = replace(batch, parts=[part])
             reply = self._next_reply(request)
             if isinstance(reply, HttpError):
-                return _scripted_error(api, reply)
-            completions.append(api.render(request, self._generate(api, request, reply)))
-        return _closing(web.json_response(chat.merge(completions)))
+                return self._fail(api, reply)
+            completions.append(api.render(request, self.generate(api, request, reply)))
+        return self._json(chat.merge(completions))
 
     async def _stream(
         self, http: web.BaseRequest, api: Api, events: Iterator[Event], *, reply: ModelReply, break_chars: int
     ) -> web.StreamResponse:
         before, after = _divide(list(events), break_chars)
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        response.force_close()
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"} | self.headers)
         await response.prepare(http)
         await self._send(response, before)
         if reply.hold:
@@ -177,6 +194,17 @@ class Server:
             await response.write(event.encode())
 
 
+@contextmanager
+def _refusing_malformed() -> Iterator[None]:
+    """Refuse JSON of the wrong shape, so that the parsers need not check each lookup."""
+    try:
+        yield
+    except KeyError as error:
+        raise Refusal(f"Missing required parameter: {error}.") from None
+    except (AttributeError, IndexError, TypeError, ValueError) as error:
+        raise Refusal(f"The request is malformed: {error}.") from None
+
+
 def _divide(events: list[Event], break_chars: int) -> tuple[list[Event], list[Event]]:
     """Return the events that deliver the first characters of an answer, and the rest."""
     sent_chars = 0
@@ -190,15 +218,3 @@ def _divide(events: list[Event], break_chars: int) -> tuple[list[Event], list[Ev
 def _disconnect(http: web.BaseRequest) -> None:
     if http.transport:
         http.transport.close()
-
-
-def _scripted_error(api: Api, error: HttpError) -> web.Response:
-    body = api.render_error(Refusal(error.message, status=error.status))
-    headers = {} if error.retry_after_s is None else {"Retry-After": f"{error.retry_after_s:g}"}
-    return _closing(web.json_response(body, status=error.status, headers=headers))
-
-
-def _closing(response: web.Response) -> web.Response:
-    """Do not keep the connection. Frameworks share one client, whose idle connections outlive a test's event loop."""
-    response.force_close()
-    return response

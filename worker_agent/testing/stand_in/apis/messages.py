@@ -80,8 +80,8 @@ class MessagesApi(Api):
         if "anthropic-version" not in received.headers:
             raise Refusal("anthropic-version: header is required")
         _check_fields(body, _FIELDS)
-        if "max_tokens" not in body and not received.path.endswith("/count_tokens"):
-            raise Refusal("max_tokens: Field required")
+        if not received.path.endswith("/count_tokens"):
+            _check_token_limit(body)
         model = ClaudeModel.named(body["model"])
         thinking = body.get("thinking") or {"type": "adaptive" if model.thinks_by_default else "disabled"}
         _check_thinking(model, thinking, received)
@@ -172,6 +172,13 @@ def _check_fields(value: Json, known: Collection[str], where: str = "") -> None:
 def _check_pattern(text: str, pattern: str, where: str) -> None:
     if not re.fullmatch(pattern, text):
         raise Refusal(f"{where}: String should match pattern '^{pattern}$'")
+
+
+def _check_token_limit(body: Json) -> None:
+    if "max_tokens" not in body:
+        raise Refusal("max_tokens: Field required")
+    if not isinstance(body["max_tokens"], int) or body["max_tokens"] < 0:
+        raise Refusal("max_tokens: Input should be a valid integer that is not negative")
 
 
 def _check_thinking(model: ClaudeModel, thinking: Json, received: Received) -> None:
