@@ -256,7 +256,7 @@ class MemoryAttempt:
     async def _wait(self, request: Wait) -> Wakeup:
         cluster, until_ms = self.cluster, request.until_unix_ms
         if request.children:  # It may have closed a cycle.
-            cluster.driver.start_job(Recheck(cluster.owner, [self.invocation.task_id]))
+            cluster.driver.start_job(Recheck(cluster.owner.shard, [self.invocation.task_id]))
         leaves = request.activity == "committed" and self.tester._replays and self.link.steps <= FREE_ENTRIES
         # While another branch runs, the wait takes real time.
         is_real = request.activity == "running" and until_ms

@@ -44,13 +44,17 @@ from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.waiting import Waiter
-from worker_agent.tasks.owner import letters, queries, schedules
-from worker_agent.tasks.owner.attempts import OwnerAttempt
+from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
-from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
-from worker_agent.tasks.owner.rows import LIVE, TASK, Home
+from worker_agent.tasks.owner.scheduler import Scheduler
+from worker_agent.tasks.owner.schedules import names_of
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.journal import read_arguments
+from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.rows import LIVE, TASK
 from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
 from worker_agent.testing.state import StateView
@@ -95,7 +99,7 @@ class MemoryCluster:
         context = OwnerContext(dispatcher, Grants(lambda: keys, self.clock, 0), config.state, self.shard.overlay)
         self._node = TaskNode(context, FOREVER_S)
         self.owner = Owner(context, 0, HASH_SPACE - 1, lambda: cast(Reader, self.shard))
-        self.owner.is_loaded = True
+        self.owner.shard.is_loaded = True
         self._instance = self._node.connect(InstanceHello(instance_id="tester"), False, self._wake)
         self._stream = self.holder.connect(self._wake)
         self.shard.on_submit = self._on_submit
@@ -110,9 +114,8 @@ class MemoryCluster:
             self._loop, self._changed, self._is_exchange_due = loop, asyncio.Event(), False
             never = asyncio.Handle(int, (), loop)  # `move_to` fires the timers.
             self._driver = driver = Driver(self._node, lambda *_: never)
-            self._node.owners.clear()
             self._jobs = driver.add(self.owner, self.shard, self.note_change).tasks
-            Jobs(driver, self, schedules.Scheduler(driver, self, _evaluate))
+            Jobs(driver, self, Scheduler(driver, self, _evaluate))
         return self._driver
 
     def offer(self, slots: int = SLOTS) -> None:
@@ -158,7 +161,7 @@ class MemoryCluster:
     def find(self, task_id: str) -> tuple[Home, TaskRow]:
         """Return a task, or the current stage of a pipeline item. Raises TaskNotFound."""
         home, row = self.owner.find(task_id)
-        return home, self.owner.current(home, row)
+        return home, self.owner.table.current(home, row)
 
     def children(self) -> dict[str, tuple[str, dict[str, Any], str]]:
         """Return the name, arguments and user of each child task by id, oldest first."""
@@ -167,14 +170,14 @@ class MemoryCluster:
         children = {}
         for row in sorted(stored, key=lambda each: each.task.sequence):
             if (task := row.task).caller_id and not task.pipeline.stage:
-                arguments = json.loads(self.blobs.load(self.owner.gate_of(task.id).arguments(row)))
+                arguments = json.loads(self.blobs.load(read_arguments(self.owner.table.gate_of(task.id), row)))
                 children[task.id] = task.pipeline.definition.name or task.name, arguments, task.user
         return children
 
     def schedules(self, user: str) -> dict[str, Schedule]:
         """Return a user's schedules by name."""
         home = self.owner.home(user)
-        found = (decide.describe(schedules.read_rows(home, name)) for name in schedules.names_of(home))
+        found = (decide.describe(self.owner.schedules.read_rows(home, name)) for name in names_of(home))
         return {each.name: Schedule.from_proto(user, each) for each in found if each.definition.task}
 
     def _check(self, submission: TaskSubmission) -> None:
@@ -191,10 +194,10 @@ class MemoryCluster:
         pass
 
     async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
-        return self.driver.apply(letters.apply_all, self.owner, sent)[0]
+        return self.driver.apply(self.owner.inbox.apply_all, sent).replies
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
-        return {each: self.driver.apply(queries.status_of, self.owner, each) for each in task_ids}
+        return {each: self.driver.apply(self.owner.queries.status_of, each) for each in task_ids}
 
     # Time
 

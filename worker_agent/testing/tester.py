@@ -52,8 +52,8 @@ from worker_agent.runtime.values.payloads import encode
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.holder import Held, Listener
-from worker_agent.tasks.owner import queries, threads
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.journal import read_arguments
 from worker_agent.testing.attempt import MemoryAttempt
 from worker_agent.testing.cluster import MemoryCluster
 from worker_agent.testing.stand_in.model import StandInModel
@@ -182,7 +182,7 @@ class AppTester:
             raise
         if row.task.state == task_pb2.TASK_STATE_FAILED and row.task.id in self._errors:
             raise self._errors[row.task.id]
-        return cast(Returned, self._decode(queries.describe(home, row, task_id), decode))
+        return cast(Returned, self._decode(self._cluster.owner.queries.describe(home, row, task_id), decode))
 
     async def start(
         self, name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
@@ -330,7 +330,8 @@ class AppTester:
         Raises:
             Refused: The thread does not exist.
         """
-        page = threads.read(self._cluster.owner.home(user), ThreadRange(thread=thread, limit=PAGE_EVENTS_MAX), Scope())
+        owner = self._cluster.owner
+        page = owner.threads.read(owner.home(user), ThreadRange(thread=thread, limit=PAGE_EVENTS_MAX), Scope())
         return from_proto(records.ThreadPage, page).events
 
     def cancel(self, task_id: str) -> None:
@@ -355,7 +356,7 @@ class AppTester:
         Args:
             task_id: The task's id.
         """
-        return list(queries.describe(*self._find(task_id), task_id).wait.signals)
+        return list(self._cluster.owner.queries.describe(*self._find(task_id), task_id).wait.signals)
 
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task or a child to end, and return its result.
@@ -370,7 +371,7 @@ class AppTester:
         """
         decode = result_decoder(task)
         home, row = await self._cluster.until_ended(task_id := self._ids.get(task_id, task_id))
-        return cast(Returned, self._decode(queries.describe(home, row, task_id), decode))
+        return cast(Returned, self._decode(self._cluster.owner.queries.describe(home, row, task_id), decode))
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
         """Run the health checks. Return each one's error, or "" if it passed.
@@ -392,8 +393,8 @@ class AppTester:
             task_id = cluster.submit(submission)
             return self._ids.setdefault(label, task_id) if label else task_id
         home, first = cluster.owner.find(self._ids[label])
-        state = cluster.owner.current(home, first).task.state
-        if state in model.FINAL_STATES - model.REDRIVABLE_STATES or home.arguments(first) != text:
+        state = cluster.owner.table.current(home, first).task.state
+        if state in model.FINAL_STATES - model.REDRIVABLE_STATES or read_arguments(home, first) != text:
             raise InvalidRequest(
                 f"cannot retry task {label!r}, whose state is {model.state_name(state)}; "
                 "repeat a task_id only after a failure, and with the same arguments"

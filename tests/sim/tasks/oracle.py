@@ -19,8 +19,8 @@ from tests.sim.tasks.scripts import ERASED, USERS, Script, Scripts
 from tests.sim.tasks.shards import Rows
 from worker_agent.data.state import writes
 from worker_agent.tasks.executor.holder import Held
-from worker_agent.tasks.owner import rows
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, RUNNING, SUCCEEDED
+from worker_agent.tasks.owner.store import rows
 
 
 def visible(entries: Iterable[tuple[str, str]]) -> dict[int, str]:

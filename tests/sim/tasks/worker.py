@@ -24,11 +24,9 @@ from worker_agent.data.state.core import StateCore
 from worker_agent.data.state.embedded import locate_primary
 from worker_agent.data.state.interface import Elsewhere
 from worker_agent.data.state.routing import Reroute
-from worker_agent.tasks.owner import letters, queries
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.output import TaskFollower
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.store.home import Home
 
 if TYPE_CHECKING:
     from tests.sim.tasks.world import World
@@ -110,7 +108,7 @@ class Worker(Process):
 
     async def with_task(self, task_id: str, action: Callable[[Owner, Home, TaskRow], T]) -> T:
         owner = await self.owners.at(model.task_hash(task_id))
-        return await self.owners.driver.ask(owner.gate_of(task_id), lambda: action(owner, *owner.find(task_id)))
+        return await self.owners.driver.ask(owner.table.gate_of(task_id), lambda: action(owner, *owner.find(task_id)))
 
     async def follow(self, task_id: str, after: TaskOutput, reader: Pipe, unsent: list[TaskUpdate]) -> None:
         """Send updates to a reader, until the last one or until it has gone."""
@@ -118,9 +116,11 @@ class Worker(Process):
         try:
             owner = await self.owners.at(model.task_hash(task_id))
             try:
-                follower = TaskFollower(*driver.apply(owner.find, task_id), after, lambda _: has_news.set())
+                follower = owner.follow_task(
+                    *driver.apply(owner.find, task_id), after=after, wake=lambda _: has_news.set()
+                )
             except TaskNotFound:  # A former owner must not report a task as unknown.
-                await driver.settle(owner.gate_of(task_id))
+                await driver.settle(owner.table.gate_of(task_id))
                 raise
             while not reader.is_broken:
                 driver.apply(follower.pull, update := TaskUpdate())
@@ -137,13 +137,13 @@ class Worker(Process):
 
     async def _apply_letters(self, place: int, sent: Sequence[Letter]) -> list[AttemptReply]:
         driver, owner = self.owners.driver, await self.owners.at(place)
-        replies, homes = driver.apply(letters.apply_all, owner, sent)
+        replies, homes = driver.apply(owner.inbox.apply_all, sent)
         await asyncio.gather(*(driver.settle(home) for home in sorted(homes, key=lambda home: home.name)))
         return replies
 
     async def _status(self, task_id: str) -> TaskStatus:
         owner = await self.owners.at(model.task_hash(task_id))
-        return await self.owners.driver.ask(owner.gate_of(task_id), partial(queries.status_of, owner, task_id))
+        return await self.owners.driver.ask(owner.table.gate_of(task_id), partial(owner.queries.status_of, task_id))
 
     # What owners need of the cluster
 

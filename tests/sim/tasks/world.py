@@ -120,9 +120,10 @@ class World(Kernel):
                 assert not any(vars(obstacles).values()), f"{worker.id} keeps {vars(obstacles)}"
             assert not any(each.claims for each in dispatcher.instances.values()), "a claim is left"
             assert not any(map(worker.core.overlay.of, USERS)), "a write is still pending"
-            for home in (home for owner in node.owners for home in owner.homes.values()):
-                left = home.live_bytes, home.lines, home.followers, home.visits, home.destinations
-                assert not any(left), f"{home.name} keeps {left}"
+            for owner in node.owners:
+                assert not any(home.live_bytes for home in owner.homes.by_name.values()), "live bytes are left"
+                left = owner.lines.by_home, owner.followers.by_home, owner.schedules.visits, owner.outbox.destinations
+                assert not any(left), f"{worker.id} keeps {left}"
         for instance in self.instances.values():
             assert not instance.holder.held, f"{instance.id} still holds an attempt"
             assert instance.holder.pools[POOL].busy == 0, f"{instance.id} has lost a slot"

@@ -28,13 +28,13 @@ from tests.support.fakes.state import Rows
 from worker_agent.data.state.writes import encode_record
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.executor.holder import Held, Holder, Stream
-from worker_agent.tasks.owner import letters, queries
+from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
-from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Probe
-from worker_agent.tasks.owner.rows import Home, RowBatch
+from worker_agent.tasks.owner.store.home import Home, RowBatch
 
 T = TypeVar("T")
 POOL, SUSPECT_S, STEP_S, DAY_S = "default", 3.0, 0.5, 86_400
@@ -173,7 +173,7 @@ class Worker:
         self.node = TaskNode(OwnerContext(dispatcher, make_grants(fleet.clock), fleet.state_settings), SUSPECT_S)
         self.node.set_catalog(fleet.catalog)
         self.owner = Owner(self.node.context, *self.hashes, lambda: self.rows)
-        self.node.owners.append(self.owner)
+        self.node.add(self.owner)
         self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[RowBatch]()
         for _ in self.owner.load():
             pass
@@ -250,7 +250,9 @@ class Fleet:
     def wait(self, seconds: float) -> None:
         """Let time pass: with heartbeats while any attempt runs, and otherwise in one jump."""
         while seconds > 0:
-            step_s = min(seconds, STEP_S) if self.assigned or any(w.owner.attempts for w in self.workers) else seconds
+            step_s = (
+                min(seconds, STEP_S) if self.assigned or any(w.owner.leases.running for w in self.workers) else seconds
+            )
             self.clock.advance(step_s)
             seconds -= step_s
             for instance in self.instances.values():
@@ -334,11 +336,11 @@ class Fleet:
         """Return a task, or the current stage of an item. Raises TaskNotFound."""
         owner = self.worker_at(model.task_hash(task_id)).owner
         home, row = owner.find(task_id)
-        return queries.describe(home, owner.current(home, row), task_id)
+        return owner.queries.describe(home, owner.table.current(home, row), task_id)
 
     def states(self, *task_ids: str) -> str:
         """Return the names of some tasks' states, with "gone" for those that are not found."""
-        found = (queries.status_of(self.worker_at(model.task_hash(each)).owner, each).state for each in task_ids)
+        found = (self.worker_at(model.task_hash(each)).owner.queries.status_of(each).state for each in task_ids)
         return " ".join(model.state_name(each) if each else "gone" for each in found)
 
     def reason(self, task_id: str) -> str:
@@ -371,8 +373,8 @@ class Fleet:
 
     async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
         worker = self.worker_at(key_hash)
-        return worker.apply(letters.apply_all, worker.owner, sent)[0]
+        return worker.apply(worker.owner.inbox.apply_all, sent).replies
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
         workers = {each: self.worker_at(model.task_hash(each)) for each in task_ids}
-        return {each: queries.status_of(at.owner, each) for each, at in workers.items() if not at.is_stalled}
+        return {each: at.owner.queries.status_of(each) for each, at in workers.items() if not at.is_stalled}

@@ -5,7 +5,6 @@ from typing import Any
 
 from coordinator.api.v1.task_pb2 import JournalEntry
 from worker_agent import App, Context
-from worker_agent.tasks.owner import queries
 from worker_agent.testing import AppTester
 
 
@@ -28,7 +27,8 @@ async def run_turn(handler: Callable[..., Any]) -> Any:
 def journal(tester: AppTester, task_id: str, log: str = "steps") -> list[JournalEntry]:
     """Return one of a task's logs."""
     entries: list[JournalEntry] = []
-    while page := queries.read_journal(*tester._find(task_id), log, len(entries)).entries:
+    queries = tester._cluster.owner.queries
+    while page := queries.read_journal(*tester._find(task_id), log=log, after=len(entries)).entries:
         entries += page
     return entries
 

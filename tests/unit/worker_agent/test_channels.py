@@ -106,7 +106,9 @@ def test_a_delivery_outlasts_an_outage_of_days(name: str, state: int) -> None:
     task.has_deadline, task.expires_unix_ms = True, 7 * DAY_MS
     row = TaskRow(task=task, traits=Pigeon().app.handlers[name].definition.traits)
     result = AttemptResult(outcome=ATTEMPT_OUTCOME_OUTAGE)
-    lifecycle.end_attempt(row, result, 2 * DAY_MS, TaskSettings(), Random(), backs_off=True, was_idle=False)
+    lifecycle.end_attempt(
+        row, result, 2 * DAY_MS, settings=TaskSettings(), rng=Random(), backs_off=True, was_idle=False
+    )
     assert row.task.state == state
 
 

@@ -22,7 +22,6 @@ from worker_agent.data.users.rows import erase_step
 from worker_agent.runtime.cache.private import erase_entries
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.owner.host import Owners
-from worker_agent.tasks.owner.suspension import set_suspended
 
 WORK_S = 2.0
 """A call returns after about this long, and the client calls again."""
@@ -64,7 +63,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         owner, driver = await self._owners.at(key_hash(user)), self._owners.driver
         self._owners.check_writable(owner)
         home = driver.apply(owner.home, user)
-        await driver.ask(home, lambda: set_suspended(home, is_suspended), is_change=True)
+        await driver.ask(home, lambda: owner.suspension.set_suspended(home, is_suspended), is_change=True)
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
         _check(user := request.user, request.above)

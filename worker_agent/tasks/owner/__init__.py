@@ -9,5 +9,5 @@ Everything about a task is stored beside its user's state, so any change to them
    its writes, and the row keeps the last number, so a write that is sent again applies once.
 5. A task affects another user's tasks only through letters: messages that are stored in an outbox until delivered.
 
-All modules are pure except `driver`, `host`, `jobs` and `schedules`. README.md has a map.
+All modules are pure except `driver`, `host`, `jobs` and `scheduler`. README.md has a map.
 """

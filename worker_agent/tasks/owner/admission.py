@@ -1,4 +1,8 @@
-"""Validate a submission, and turn it into a task record. Pure. `ArgumentChecker` has checked the rest."""
+"""Validate a submission, and turn it into a task's row. Pure.
+
+Nothing here depends on other tasks, so a parent's owner can check a child before it commits. The arguments have been
+checked before.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,10 @@ from coordinator.features.threads.model import check_message, check_thread_id
 
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10
-CHILD_SHARES, AWAITED_SIGNAL_SHARES = 3, 4
+_COMMITTED_EXTRA_BYTES = 1024
+"""Room for what the owner adds to a submission that it may no longer refuse."""
+CHILD_SHARES = 3
+AWAITED_SIGNAL_SHARES = 4
 """Multiples of tasks.user_bytes_max up to which children and awaited signals are still accepted. Existing tasks need
 them to finish, so a user at the limit could otherwise never free any space."""
 _LIMITS = {"delay_s": DURATION_S_MAX, "deadline_s": DURATION_S_MAX, "timeout_s": DURATION_S_MAX, "attempts_max": 1000}
@@ -25,6 +32,7 @@ _LIMITS = {"delay_s": DURATION_S_MAX, "deadline_s": DURATION_S_MAX, "timeout_s":
 
 def admit(
     submission: task_pb2.TaskSubmission,
+    *,
     catalog: catalog_pb2.Catalog,
     settings: TaskSettings,
     now_ms: int,
@@ -43,11 +51,13 @@ def admit(
             attempts_max=submission.attempts_max,
             timeout_s=submission.timeout_s,
         )
-    inherited = (position.definition.priority if position else None) or definition.priority
-    priority = max(submission.priority or inherited or model.DEFAULT_PRIORITY, submission.priority_max)
+    pipeline_priority = position.definition.priority if position else None
+    wanted_priority = submission.priority or pipeline_priority or definition.priority or model.DEFAULT_PRIORITY
+    priority = max(wanted_priority, submission.priority_max)  # A higher number is less urgent.
     if priority not in model.CLASSES:
         raise InvalidRequest(f"invalid priority {priority}; use P0 to P6")
     lifetime_s = submission.deadline_s or submission.delay_s + model.CLASSES[priority].ttl_s
+    is_serial = bool(definition.serial and submission.thread) if definition.is_serial_in_thread else definition.serial
     task = task_pb2.Task(
         id=submission.id,
         name=definition.name,
@@ -59,7 +69,7 @@ def admit(
         arguments=submission.arguments or "{}",
         attempts_max=submission.attempts_max or definition.attempts_max or settings.attempts_max,
         timeout_s=submission.timeout_s or definition.timeout_s or settings.timeout_s,
-        serial=definition.serial and (bool(submission.thread) or not definition.is_serial_in_thread),
+        serial=is_serial,
         is_serial_in_thread=definition.is_serial_in_thread,
         thread=submission.thread,
         submitted_unix_ms=now_ms,
@@ -90,7 +100,9 @@ def submitted_definition(
         definition = copy(model.find_definition(catalog, submission.name))
     except UnknownTask:  # If a rollback brings it back, it may be serial.
         definition = catalog_pb2.TaskDefinition(name=submission.name, pool=model.DEFAULT_POOL, serial=True)
-    definition.arguments_schema, definition.serial = "", definition.serial and bool(submission.user)
+    definition.arguments_schema = ""
+    if not submission.user:
+        definition.serial = False
     return definition
 
 
@@ -101,7 +113,7 @@ def interrupts(submission: task_pb2.TaskSubmission, catalog: catalog_pb2.Catalog
     return (submission.on_busy or catalog.tasks[submission.name].on_busy) == catalog_pb2.ON_BUSY_INTERRUPT
 
 
-def check_instance(name: str, pool: str, catalog: catalog_pb2.Catalog, settings: TaskSettings) -> None:
+def check_instance(name: str, *, pool: str, catalog: catalog_pb2.Catalog, settings: TaskSettings) -> None:
     """Raise Forbidden if a stateless instance of `pool` would reach other users by starting a task or pipeline."""
     if name in catalog.pipelines:
         require_cross_user_caller(name, stages_of(catalog.pipelines[name], catalog.tasks), settings.pool(pool))
@@ -111,24 +123,29 @@ def check_instance(name: str, pool: str, catalog: catalog_pb2.Catalog, settings:
 
 def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.TaskDefinition) -> None:
     for name, limit in _LIMITS.items():
-        if not 0 <= (value := getattr(submission, name)) <= limit:
+        value = getattr(submission, name)
+        if not 0 <= value <= limit:
             raise InvalidRequest(f"{name} is {value:g}; use 0 to {limit}")
     if 0 < submission.deadline_s <= submission.delay_s:
         raise InvalidRequest(f"deadline_s is {submission.deadline_s:g}; use more than delay_s ({submission.delay_s:g})")
-    size_bytes = submission.ByteSize() - submission.pipeline.ByteSize() - len(submission.arguments.encode())
+
+    is_pipeline = definition.name != submission.name  # The definition is then that of the first stage.
+    metadata_bytes = submission.ByteSize() - submission.pipeline.ByteSize() - len(submission.arguments.encode())
     if submission.thread or submission.HasField("message"):
         check_thread_id(submission.thread)
         check_message(submission.message)
-        if not submission.user or definition.name != submission.name or submission.delay_s:
+        if not submission.user or is_pipeline or submission.delay_s:
             raise InvalidRequest("a turn of a thread needs a user, and can be neither a pipeline nor delayed")
-        size_bytes -= submission.message.ByteSize()
-    if size_bytes > METADATA_BYTES_MAX + 1024 * submission.is_committed:
+        metadata_bytes -= submission.message.ByteSize()
+    extra_bytes = _COMMITTED_EXTRA_BYTES if submission.is_committed else 0
+    if metadata_bytes > METADATA_BYTES_MAX + extra_bytes:
         raise PayloadTooLarge(f"the idempotency key and trace context exceed {METADATA_BYTES_MAX} bytes; shorten them")
+
     if submission.on_busy not in catalog_pb2.OnBusy.values():
         raise InvalidRequest(f"invalid on_busy {submission.on_busy}; use {' or '.join(model.ON_BUSY)}")
-    is_plain_serial = definition.serial and definition.name == submission.name
-    if submission.on_busy == catalog_pb2.ON_BUSY_INTERRUPT and not is_plain_serial:
+    if submission.on_busy == catalog_pb2.ON_BUSY_INTERRUPT and (is_pipeline or not definition.serial):
         raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
+
     if submission.user.startswith(SYSTEM_PREFIX):
         raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
     if submission.user:

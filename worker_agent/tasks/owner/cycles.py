@@ -18,10 +18,14 @@ def find_cycle(graph: Mapping[str, TaskStatus], waiter: str, awaited: str) -> li
     """Return a shortest cycle through a wait, starting with the waiter, or [] if there is none."""
     if waiter not in graph or awaited not in graph[waiter].waits_for:
         return []
-    paths, queue = {awaited: [waiter]}, deque([awaited])
+    # A breadth-first search from the awaited task. Each path lists the tasks before its key, starting with the waiter.
+    paths = {awaited: [waiter]}
+    queue = deque([awaited])
     while queue and waiter not in paths:
         task_id = queue.popleft()
-        for successor in graph[task_id].waits_for if task_id in graph else ():
+        if task_id not in graph:  # Its owner has not answered.
+            continue
+        for successor in graph[task_id].waits_for:
             if successor not in paths:
                 paths[successor] = [*paths[task_id], task_id]
                 queue.append(successor)
@@ -33,20 +37,24 @@ def from_victim(cycle: list[TaskStatus]) -> list[TaskStatus]:
 
     A task that waits for one that cannot start is preferred, because that blocked task can then be cancelled.
     """
+    # Only a task that awaits a result has an attempt in its status, and a wait that can fail.
     rotations = [cycle[at:] + cycle[:at] for at, each in enumerate(cycle) if each.attempt]
     return min(rotations, key=lambda each: (blocked_task(each) is None, each[0].id))
 
 
 def is_confirmed(cycle: list[TaskStatus], graph: Mapping[str, TaskStatus]) -> bool:
     """Return whether a later reading shows the same cycle."""
-    return all(
-        (now := graph.get(each.id)) and now.attempt == each.attempt and successor.id in now.waits_for
-        for each, successor in zip(cycle, cycle[1:] + cycle[:1], strict=True)
-    )
+    successors = cycle[1:] + cycle[:1]
+    for earlier, successor in zip(cycle, successors, strict=True):
+        later = graph.get(earlier.id)
+        if later is None or later.attempt != earlier.attempt or successor.id not in later.waits_for:
+            return False
+    return True
 
 
 def blocked_task(cycle: list[TaskStatus]) -> TaskStatus | None:
     """Return the task (or its current pipeline stage) that `cycle[0]` awaits, if that is waiting in a line."""
+    # Pass over the forwarded stages, which neither await a result nor stand in a line.
     first = next(each for each in cycle[1:] + cycle if each.attempt or each.is_in_line)
     return first if first.is_in_line else None
 
@@ -62,9 +70,11 @@ async def explore(
 ) -> dict[str, TaskStatus]:
     """Return the statuses, by task id, of `roots` and of all tasks that they wait for, directly or indirectly."""
     graph: dict[str, TaskStatus] = {}
-    seen, unread = set[str](), set(roots)
+    seen: set[str] = set()
+    unread = set(roots)
     while unread:
         seen |= unread
-        graph |= (found := await read(unread))
+        found = await read(unread)
+        graph |= found
         unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
     return graph

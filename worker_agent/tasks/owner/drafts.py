@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -39,7 +38,8 @@ class Draft:
 
     def __init__(self, message_id: str, start: int) -> None:
         self.id = message_id
-        self.end = self._start = start
+        self._start = start
+        self.end = start
         """The index of the last output that was added."""
         self.pieces: list[Piece] = []
         """The list only grows. A retraction replaces it, which tells readers to start again."""
@@ -50,36 +50,54 @@ class Draft:
         for entry in outputs:
             self.end += 1
             if entry.kind != "output":
-                void = set(json.loads(entry.value))
-                self.pieces = [each for each in self.pieces if each.output_index not in void]
-                self._chars = sum(len(each.text) + len(each.reasoning) for each in self.pieces)
+                self._retract(set(json.loads(entry.value)))
+            # Most other values are not worth decoding.
             elif entry.value.startswith(('"', '{"reasoning":')) and self._chars < TEXT_CHARS_MAX:
-                with suppress(ValueError, msgspec.DecodeError):  # An instance can send anything.
-                    # A replay can copy a step's output to the end. Skip the copy if the original precedes this draft.
-                    if not entry.key.startswith("=") or int(entry.key[1:]) > self._start:
-                        self._add(_decode(entry.value))
+                self._add_value(entry)
 
-    def _add(self, value: str | _Reasoning) -> None:
-        text, reasoning = (value, "") if isinstance(value, str) else ("", value.reasoning)
+    def _retract(self, indexes: set[int]) -> None:
+        self.pieces = [each for each in self.pieces if each.output_index not in indexes]
+        self._chars = sum(len(each.text) + len(each.reasoning) for each in self.pieces)
+
+    def _add_value(self, entry: JournalEntry) -> None:
+        try:
+            # A replay can copy a step's output to the end, with the key "=INDEX" of the original. If that precedes this
+            # draft, it is in a stored message already.
+            if entry.key.startswith("=") and int(entry.key[1:]) <= self._start:
+                return
+            value = _decode(entry.value)
+        except (ValueError, msgspec.DecodeError):  # An instance can send anything.
+            return
+        text = value if isinstance(value, str) else ""
+        reasoning = "" if isinstance(value, str) else value.reasoning
         room = TEXT_CHARS_MAX - self._chars
         self.pieces.append(Piece(self.end, text[:room], reasoning[:room]))
         self._chars += len(text) + len(reasoning)
 
-    def joined(self, first: int = 0) -> tuple[str, str]:
-        """Return the text and the reasoning of the pieces from the `first` on."""
-        pieces = self.pieces[first:]
-        return "".join([each.text for each in pieces]), "".join([each.reasoning for each in pieces])
+    def text(self, first: int = 0) -> str:
+        """Return the text of the pieces from the `first` on."""
+        return "".join([each.text for each in self.pieces[first:]])
+
+    def reasoning(self, first: int = 0) -> str:
+        """Return the reasoning of the pieces from the `first` on."""
+        return "".join([each.reasoning for each in self.pieces[first:]])
 
 
-def with_result(draft: str, result: str, last_message: str, stored_chars: int) -> str:
+def with_result(draft: str, result: str, *, last_message: str, stored_chars: int) -> str:
     """Return the text of a turn's last message, given the string that its handler has returned.
 
     A handler usually returns what it has streamed: the last message, or all of them joined. That text is not repeated.
     The comparison ignores white space, because structured output comes back with other spacing than the model gave it.
+
+    Args:
+        last_message: The text of the turn's last stored message.
+        stored_chars: The length of all its stored messages, without white space.
     """
     if draft and result.startswith(draft):
         return result
-    returned, recent = without_spaces(result), without_spaces(last_message + draft)
+    returned = without_spaces(result)
+    recent = without_spaces(last_message + draft)
+    # Earlier messages are not read again. Their length stands in for them.
     is_everything = returned.endswith(recent) and len(returned) == stored_chars + len(without_spaces(draft))
     if is_everything or recent.endswith(returned):
         return draft

@@ -2,6 +2,8 @@
 
 In this module and in node.py, a *tick* is a group of calls into the node whose writes are submitted together, usually
 those of one event-loop iteration.
+
+An owner's memory is ahead of its rows. So after any failure that may have left the two apart, the owner is discarded.
 """
 
 from __future__ import annotations
@@ -21,15 +23,19 @@ from worker_agent.data.state.writes import PendingWrite
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Job
-from worker_agent.tasks.owner.rows import Home, RowBatch, Unreadable
+from worker_agent.tasks.owner.store.home import Home, RowBatch, Shard, Unreadable
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 BUSY_COMMITS = 4
-BUSY_S, BATCH_S = 0.1, 0.015
+BUSY_S = 0.1
+BATCH_S = 0.015
 """Group commit under load: for `BUSY_S` after `BUSY_COMMITS` commits were in flight at once, each tick collects changes
 for `BATCH_S`. The changes then share disk syncs and messages, which are most of a commit's cost."""
+_TIMER_MARGIN_S = 0.001
+"""A timer that fired just before its time would find nothing to do, and be set again."""
+_REPLACED = "the task's shard has another owner now"
 
 
 class Storage(Protocol):
@@ -76,6 +82,7 @@ class Driver:
     def __init__(self, node: TaskNode, call_later: Callable[[float, Callable[[], None]], Timer] | None = None) -> None:
         self.node = node
         self.tenures: dict[Owner, Tenure] = {}
+        self._tenure_of: dict[Shard, Tenure] = {}
         self.start_job: Callable[[Job], None] = lambda _: None
         self._loop = asyncio.get_running_loop()
         self._call_later = call_later or self._loop.call_later
@@ -92,28 +99,32 @@ class Driver:
         def on_error(name: str, error: BaseException) -> None:
             self._fail(error, owner)
 
-        tasks = BackgroundTasks(on_error)
-        tenure = self.tenures[owner] = Tenure(owner, storage, on_discarded, tasks)
-        self.node.owners.append(owner)
+        tenure = Tenure(owner=owner, storage=storage, on_discarded=on_discarded, tasks=BackgroundTasks(on_error))
+        self.tenures[owner] = tenure
+        self._tenure_of[owner.shard] = tenure
+        self.node.add(owner)
         return tenure
 
     async def load(self, owner: Owner) -> None:
         """Load an owner's tasks, giving way to other work in between."""
         steps = owner.load()
-        while self.apply(next, steps, owner) is not owner:  # noqa: ASYNC110
+        while True:
+            self.apply(next, steps, None)
+            if owner.shard.is_loaded:
+                return
             await asyncio.sleep(0)
 
     def discard(self, owner: Owner, cause: str) -> None:
         """Forget an owner, and fail its callers so that they ask the next one. Idempotent."""
-        if (tenure := self.tenures.pop(owner, None)) is None:
+        tenure = self.tenures.pop(owner, None)
+        if tenure is None:
             return
+        del self._tenure_of[owner.shard]
         self.node.close(owner)
         tenure.tasks.cancel()
         for answer, is_change in tenure.answers.items():
             if not answer.done():
-                answer.set_exception(
-                    (OutcomeUnknown if is_change else NotPrimary)(f"the task's owner stopped: {cause}")
-                )
+                answer.set_exception(_owner_gone(f"the task's owner stopped: {cause}", is_change=is_change))
         self._request_tick()
         tenure.on_discarded()
 
@@ -126,8 +137,8 @@ class Driver:
 
     def spawn(self, owner: Owner, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine in the background, and cancel it when the owner is discarded."""
-        if tenure := self.tenures.get(owner):
-            tenure.tasks.spawn(work)
+        if owner in self.tenures:
+            self.tenures[owner].tasks.spawn(work)
         else:
             work.close()
 
@@ -151,11 +162,12 @@ class Driver:
         Raises:
             NotPrimary: The owner was discarded. For a change that may have been stored, OutcomeUnknown.
         """
-        self._tenure(home.owner)
+        if home.shard not in self._tenure_of:
+            raise NotPrimary(_REPLACED)
         try:
             result = self.apply(event)
         except CoordinatorError:
-            await self.settle(home)
+            await self.settle(home)  # A refusal, too, may rest on a change that is not durable.
             raise
         await self.settle(home, is_change=is_change)
         return result
@@ -163,10 +175,9 @@ class Driver:
     def settle(self, home: Home, *, is_change: bool = False) -> asyncio.Future[None]:
         """Return a future that is done once a home's changes so far are durable. It fails like `ask`."""
         answer: asyncio.Future[None] = self._loop.create_future()
-        if (tenure := self.tenures.get(home.owner)) is None:
-            answer.set_exception(
-                (OutcomeUnknown if is_change else NotPrimary)("the task's shard has another owner now")
-            )
+        tenure = self._tenure_of.get(home.shard)
+        if tenure is None:
+            answer.set_exception(_owner_gone(_REPLACED, is_change=is_change))
             return answer
         tenure.answers[answer] = is_change
         home.later(self._answer, tenure, answer)
@@ -184,23 +195,29 @@ class Driver:
         if not answer.done():
             answer.set_result(None)
 
-    def _tenure(self, owner: Owner) -> Tenure:
-        if (tenure := self.tenures.get(owner)) is None:
-            raise NotPrimary("the task's shard has another owner now")
-        return tenure
-
     def _fail(self, error: BaseException, owner: Owner | None = None) -> CoordinatorError:
-        """Discard the owners that may be in the middle of a change, and return the error for the caller."""
+        """Discard the owners that may be in the middle of a change, and return the error for the caller.
+
+        That is `owner`, or the one with the corrupt rows. If neither is known, it is all of them.
+        """
         if isinstance(error, Unreadable):
-            owner = error.home.owner
-            if (tenure := self.tenures.get(owner)) and not tenure.storage.report_corruption(error.cause):
-                _log.error("the tasks of user %r are unavailable: %s", error.home.user, error)
-                self.node.context.corrupt[error.home.name] = error.cause
-        elif not isinstance(error, CoordinatorError):
-            log_internal_error(error, "the owner of tasks")
-        for each in [owner] if owner else list(self.tenures):
-            self.discard(each, str(error) if isinstance(error, CoordinatorError | Unreadable) else "internal error")
+            self._fail_unreadable(error)
+        else:
+            is_expected = isinstance(error, CoordinatorError)
+            if not is_expected:
+                log_internal_error(error, "the owner of tasks")
+            for each in [owner] if owner else list(self.tenures):
+                self.discard(each, str(error) if is_expected else "internal error")
         return NotPrimary("the owner of the task is restarting")
+
+    def _fail_unreadable(self, error: Unreadable) -> None:
+        tenure = self._tenure_of.get(error.home.shard)
+        if tenure is None:
+            return
+        if not tenure.storage.report_corruption(error.cause):  # The next owner reads the same rows, and must skip them.
+            _log.error("the tasks of user %r are unavailable: %s", error.home.user, error)
+            self.node.context.corrupt[error.home.name] = error.cause
+        self.discard(tenure.owner, str(error))
 
     # Ticks
 
@@ -221,48 +238,59 @@ class Driver:
         self._end_tick()
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at_s = None, math.inf
+        self._timer = None
+        self._timer_at_s = math.inf
         self._end_tick()
 
     def _end_tick(self) -> None:
-        node, context = self.node, self.node.context
+        context = self.node.context
         try:
-            batches = node.end_tick()
+            batches = self.node.end_tick()
         except Exception as error:
             self._fail(error)
             batches = []
         context.has_state_writes = False
-        confirmed = list(filter(self._submit, batches))
+        # Completing a batch can start a further tick, whose writes must not overtake these.
+        complete = list(filter(self._submit, batches))
         if batches and self._in_flight >= BUSY_COMMITS:
             self._busy_until_s = self._loop.time() + BUSY_S
-        for batch in confirmed:
+        for batch in complete:
             self._complete(batch)
-        jobs, context.jobs[:] = context.jobs[:], []
+
+        jobs = context.jobs.copy()
+        context.jobs.clear()  # In place, because delayed effects hold its `append`.
         for job in jobs:
             self.start_job(job)
-        if node.wake_at_s < self._timer_at_s and self.tenures:
-            if self._timer:
-                self._timer.cancel()
-            self._timer_at_s = node.wake_at_s
-            delay_s = node.wake_at_s - node.dispatcher.clock.monotonic()
-            self._timer = self._call_later(delay_s + 0.001 if delay_s > 0 else 0, self._on_timer)
+        if self.node.wake_at_s < self._timer_at_s and self.tenures:
+            self._set_timer(self.node.wake_at_s)
+
+    def _set_timer(self, at_s: float) -> None:
+        if self._timer:
+            self._timer.cancel()
+        self._timer_at_s = at_s
+        delay_s = at_s - self.node.context.clock.monotonic()
+        self._timer = self._call_later(delay_s + _TIMER_MARGIN_S if delay_s > 0 else 0, self._on_timer)
 
     def _submit(self, batch: RowBatch) -> bool:
         """Start to make a batch durable. Return True if it already is."""
         home = batch.home
+        tenure = self._tenure_of.get(home.shard)
+        if tenure is None:  # An earlier batch of this tick has failed.
+            self._drop_state_writes(batch)
+            return False
+        storage = tenure.storage
+        durable: asyncio.Future[Any]
         try:
-            storage = (tenure := self._tenure(home.owner)).storage
             others = storage.pending_writes(home.name) if batch.awaits_state else ()
             if batch.rows or batch.state_writes:
-                durable: asyncio.Future[Any] = storage.submit(home.name, batch.rows, batch.state_writes)
+                durable = storage.submit(home.name, batch.rows, batch.state_writes)
             elif others or not storage.may_read():
                 durable = asyncio.ensure_future(storage.barrier())
             else:
                 return True
         except Exception as error:
-            for write in batch.state_writes:
-                self.node.context.overlay.drop(write)
-            self._fail(Unreadable(home, error) if isinstance(error, CorruptData) else error, home.owner)
+            self._drop_state_writes(batch)
+            self._fail(Unreadable(home, error) if isinstance(error, CorruptData) else error, tenure.owner)
             return False
         if others:
             durable = asyncio.ensure_future(_after(others, durable))
@@ -271,20 +299,33 @@ class Driver:
         durable.add_done_callback(partial(self._on_durable, tenure, batch))
         return False
 
+    def _drop_state_writes(self, batch: RowBatch) -> None:
+        for write in batch.state_writes:
+            self.node.context.overlay.drop(write)
+
     def _on_durable(self, tenure: Tenure, batch: RowBatch, durable: asyncio.Future[Any]) -> None:
         tenure.submitted.discard(durable)
         self._in_flight -= 1
-        if durable.cancelled() or durable.exception():
-            self.discard(tenure.owner, "a write was cancelled" if durable.cancelled() else str(durable.exception()))
+        if durable.cancelled():
+            self.discard(tenure.owner, "a write was cancelled")
+        elif durable.exception():
+            self.discard(tenure.owner, str(durable.exception()))
         else:
             self._complete(batch)
 
     def _complete(self, batch: RowBatch) -> None:
-        if not batch.home.owner.is_closed:
-            try:
-                self.apply(batch.home.complete, batch)
-            except CoordinatorError as error:
-                self.discard(batch.home.owner, str(error))
+        tenure = self._tenure_of.get(batch.home.shard)
+        if tenure is None:
+            return
+        try:
+            self.apply(batch.home.complete, batch)
+        except CoordinatorError as error:  # The batch's other effects have not run.
+            self.discard(tenure.owner, str(error))
+
+
+def _owner_gone(message: str, *, is_change: bool) -> CoordinatorError:
+    """Return the error for a caller whose owner was discarded. A change may have been stored all the same."""
+    return OutcomeUnknown(message) if is_change else NotPrimary(message)
 
 
 async def _after(others: Sequence[asyncio.Future[Any]], durable: asyncio.Future[Any]) -> None:

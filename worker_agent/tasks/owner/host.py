@@ -1,4 +1,7 @@
-"""Run an owner for each shard that this worker serves, for exactly as long as it does."""
+"""Run an owner for each shard that this worker serves, for exactly as long as it does.
+
+A shard has at most one owner here. The next one loads only after the previous one's writes have ended, so it sees them.
+"""
 
 from __future__ import annotations
 
@@ -31,17 +34,21 @@ from worker_agent.data.storage.interface import Reader
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
+from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs
-from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
+from worker_agent.tasks.owner.store.timers import TimerKey
 
 TAKEOVER_WAIT_S = 2.0
 """How long a request waits for this worker to start serving a shard that it is the primary of."""
 RESTART_S = 0.5
 """The pause before an owner that has failed is replaced."""
 SWEEP_S_MAX = 60.0
-BUDGET_CHECK_S = 1.0
+SWEEP_S_MIN = 1.0
+"""Even a shard that stays over its budget is not swept more often."""
+READY_POLL_S = 0.05
 _log = logging.getLogger(__name__)
 
 
@@ -51,11 +58,14 @@ class _ShardStorage:
     def __init__(self, shard: HostedShard, core: StateCore) -> None:
         self.shard = shard
         self._core = core
-        self.may_read, self.barrier, self.report_corruption = shard.may_read, shard.barrier, shard.report_corruption
+        self.may_read = shard.may_read
+        self.barrier = shard.barrier
+        self.report_corruption = shard.report_corruption
         self.pending_writes = core.pending_writes
 
     def reader(self) -> Reader:
-        if (reader := self.shard.reader) is None:
+        reader = self.shard.reader
+        if reader is None:
             raise NotPrimary(f"shard {self.shard.shard_id} stopped serving")
         return reader
 
@@ -91,9 +101,8 @@ class Owners:
             lambda user: quotas.latest().weight(user),
             self.metrics.observe,
         )
-        self.node = TaskNode(
-            OwnerContext(dispatcher, grants, config.state, core.overlay, core.refusals), config.session.suspect_s
-        )
+        context = OwnerContext(dispatcher, grants, config.state, overlay=core.overlay, refusals=core.refusals)
+        self.node = TaskNode(context, config.session.suspect_s)
         self.driver = Driver(self.node)
         self.closed = asyncio.Event()
         self._shards = shards
@@ -106,7 +115,9 @@ class Owners:
         """By shard, the writes that its previous owner has in flight. The next owner waits for them before loading."""
         self._has_loaded = asyncio.Event()
         self._tasks = BackgroundTasks(lambda _, error: _log.error("internal error in the owners", exc_info=error))
-        core.on_write, core.on_erasure, catalog.on_change = self._on_write, self._on_erasure, self._on_catalog
+        core.on_write = self._on_write
+        core.on_erasure = self._on_erasure
+        catalog.on_change = self._on_catalog
 
     def start(self, cluster: Cluster) -> None:
         """Give the owners their access to the cluster."""
@@ -123,21 +134,25 @@ class Owners:
         """Start or discard a shard's owner when the shard starts or stops serving."""
         if is_serving and not self.closed.is_set():
             self._serving[shard] = self._tasks.spawn(self._own(shard))
-            if len(self._tasks) == 1:
+            if len(self._tasks) == 1:  # The first shard. A worker without any does not follow the catalog.
                 self._tasks.spawn(self._follow_catalog())
-        elif task := self._serving.pop(shard, None):
-            task.cancel()
-            if owner := self._owners.get(shard):
-                self.driver.discard(owner, f"shard {shard.shard_id} stopped serving")
+        elif shard in self._serving:
+            self._serving.pop(shard).cancel()
+            if shard in self._owners:
+                self.driver.discard(self._owners[shard], f"shard {shard.shard_id} stopped serving")
             self._unapplied.pop(shard, None)
 
     async def _own(self, shard: HostedShard) -> None:
+        """Give a shard an owner, and a new one whenever that is discarded."""
         await self._until_ready()
         while True:
-            while unapplied := self._unapplied.pop(shard, None):
+            unapplied = self._unapplied.pop(shard, None)
+            if unapplied:
                 await asyncio.wait(unapplied)
-            storage, discarded = _ShardStorage(shard, self._core), asyncio.Event()
-            owner = self._owners[shard] = Owner(self.node.context, shard.lo, shard.hi - 1, storage.reader)
+            storage = _ShardStorage(shard, self._core)
+            discarded = asyncio.Event()
+            owner = Owner(self.node.context, first_hash=shard.lo, last_hash=shard.hi - 1, reader=storage.reader)
+            self._owners[shard] = owner
             tenure = self.driver.add(owner, storage, partial(self._on_discarded, shard, discarded))
             self._unapplied[shard] = tenure.submitted
             tenure.tasks.spawn(self._run(shard, owner))
@@ -157,7 +172,7 @@ class Owners:
                 if self._clock.is_set:
                     await self.catalog.get()
                     return
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(READY_POLL_S)
 
     async def _run(self, shard: HostedShard, owner: Owner) -> None:
         try:
@@ -165,10 +180,10 @@ class Owners:
         except CorruptData as error:
             shard.report_corruption(error)
             raise
-        self._has_loaded.set()
+        self._has_loaded.set()  # Wakes those who wait now.
         self._has_loaded.clear()
-        _log.debug("shard %d: took over %d queued or running tasks", shard.shard_id, len(owner.entries))
-        settings = owner.settings
+        _log.debug("shard %d: took over %d queued or running tasks", shard.shard_id, len(owner.table.entries))
+        settings = owner.context.settings
         period_s = min(SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
         while True:
             await self._until_sweep(owner, period_s)
@@ -176,14 +191,14 @@ class Owners:
 
     async def _until_sweep(self, owner: Owner, period_s: float) -> None:
         """Wait until the next retention sweep: for `period_s`, or less if the shard is over its storage budget."""
-        await asyncio.sleep(min(period_s, BUDGET_CHECK_S))
+        await asyncio.sleep(min(period_s, SWEEP_S_MIN))
         grown = asyncio.Event()
-        owner.on_over_budget = grown.set
-        if owner.stored_bytes <= owner.settings.history_bytes_max:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(grown.wait(), period_s - BUDGET_CHECK_S)
+        owner.homes.on_over_budget = grown.set
+        if owner.retention.is_over_budget:  # Its tasks may be too young to delete, and that age is counted in leases.
+            await asyncio.sleep(min(period_s, owner.context.settings.lease_s) / 2)
         else:
-            await asyncio.sleep(min(period_s, owner.settings.lease_s) / 2)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(grown.wait(), period_s - SWEEP_S_MIN)
 
     async def _follow_catalog(self) -> None:
         while True:
@@ -196,21 +211,26 @@ class Owners:
 
     def _on_write(self, user: str, keys: Collection[str]) -> None:
         """Arm the timers that ScheduleService and imports write through the State API."""
-        if (timers := [key for key in keys if key.startswith(TIMER_PREFIX)]) and (owner := self._current(user)):
-            with suppress(CoordinatorError):
-                home = self.driver.apply(owner.home, user)
-                for key in timers if not home.generation.is_erasing else ():
-                    self.driver.apply(owner.on_schedule_written, home, key[len(TIMER_PREFIX) + 16 :])
+        timer_keys = [key for key in keys if key.startswith(TIMER_PREFIX)]
+        owner = self._owner_of(user) if timer_keys else None
+        if owner is None:
+            return
+        with suppress(CoordinatorError):  # The next owner finds the rows.
+            home = self.driver.apply(owner.home, user)
+            if not home.generation.is_erasing:  # Otherwise this write deletes them.
+                for key in timer_keys:
+                    self.driver.apply(owner.schedules.on_timer_written, home, TimerKey.parse(key).name)
 
     def _on_erasure(self, user: str, generation: bytes) -> None:
         shard = self._shards.locate(key_hash(user))
-        if (owner := self._current(user)) and owner.is_loaded:
-            self.driver.flush()
-            self.driver.apply(owner.erase, user, UserGeneration.FromString(generation))
-        else:  # An owner that is loading would miss the write.
+        owner = self._owner_of(user)
+        if owner is None or not owner.shard.is_loaded:  # An owner that is loading would miss the write.
             raise NotPrimary(f"shard {shard.shard_id} is still loading its tasks")
+        self.driver.flush()
+        self.driver.apply(owner.erase, user, UserGeneration.FromString(generation))
 
-    def _current(self, user: str) -> Owner | None:
+    def _owner_of(self, user: str) -> Owner | None:
+        """Return a user's owner if it is here, even while it loads."""
         place = key_hash(user)
         return next((each for each in self.node.owners if each.first_hash <= place <= each.last_hash), None)
 
@@ -218,37 +238,46 @@ class Owners:
 
     async def at(self, place: int) -> Owner:
         """Return the owner of a key hash, waiting briefly during a takeover. Raises NotPrimary."""
-        if owner := self.node.owner_at(place):
+        owner = self.node.owner_at(place)
+        if owner:
             return owner
         with suppress(TimeoutError):
             async with asyncio.timeout(TAKEOVER_WAIT_S):
-                while (owner := self.node.owner_at(place)) is None:
-                    locate_primary(self._shards, place)
-                    changes = [
-                        asyncio.ensure_future(self._shards.changed()),
-                        asyncio.ensure_future(self._has_loaded.wait()),
-                    ]
-                    try:
-                        await asyncio.wait(changes, return_when=asyncio.FIRST_COMPLETED)
-                    finally:
-                        for each in changes:
-                            each.cancel()
+                while owner is None:
+                    locate_primary(self._shards, place)  # Raises if another worker is the primary.
+                    await self._until_change()
+                    owner = self.node.owner_at(place)
                 return owner
         raise NotPrimary(f"worker {self.worker_id} has not taken over the tasks of the shard yet")
 
+    async def _until_change(self) -> None:
+        """Wait until a shard changes its role, or an owner has loaded."""
+        changes = [asyncio.ensure_future(self._shards.changed()), asyncio.ensure_future(self._has_loaded.wait())]
+        try:
+            await asyncio.wait(changes, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for each in changes:
+                each.cancel()
+
     def check_writable(self, owner: Owner, *, adds_tasks: bool = False) -> None:
         """Raise a definite error if an owner should be given no new work now."""
-        self._core.check_writable(shard := locate_primary(self._shards, owner.first_hash))
+        shard = locate_primary(self._shards, owner.first_hash)
+        self._core.check_writable(shard)
         if adds_tasks:
             self._core.check_space(shard)
 
     async def confirmed(self) -> list[Owner]:
         """Return the loaded owners whose shards confirm in time that they have no other primary."""
-        answers = {each: self.driver.settle(each.gate) for each in self.node.owners if each.is_loaded}
+        answers = {each: self.driver.settle(each.homes.gate) for each in self.node.owners if each.shard.is_loaded}
         if answers:
             await asyncio.wait(answers.values(), timeout=TAKEOVER_WAIT_S / 2)
-        current = [each for each, answer in answers.items() if not answer.cancel() and not answer.exception()]
-        return [each for each in current if not each.is_closed]  # One may have closed while another was awaited.
+        current = []
+        for owner, answer in answers.items():
+            if not answer.done():
+                answer.cancel()
+            elif not answer.exception() and not owner.is_closed:  # It may have closed while another was awaited.
+                current.append(owner)
+        return current
 
     def on_lease_grant(self, grant: LeaseGrant) -> None:
         """Pass on a lease grant's data: the other dispatchers' usage, and the workers that the leader suspects."""
@@ -263,11 +292,13 @@ class Owners:
 
     def samples(self) -> DispatcherSamples | None:
         """Return the metrics for the leader, or None on a worker that has never owned a shard."""
-        dispatcher, now_s, now_ms = self.node.dispatcher, self._clock.monotonic(), self._clock.wall_ms()
+        dispatcher = self.node.dispatcher
+        now_s = self._clock.monotonic()
+        now_ms = self._clock.wall_ms()
         if not self._tasks or not dispatcher.pools:
             return None
         pools = [each.meter.samples(now_s, now_ms) for each in dispatcher.pools.values()]
-        shards = sum(each.is_loaded for each in self.node.owners)
+        shards = sum(each.shard.is_loaded for each in self.node.owners)
         return DispatcherSamples(shards=shards, pools=pools, usage=dispatcher.usage())
 
     @property

@@ -1,15 +1,18 @@
-"""The work of owners that needs I/O: validating children, sending letters, breaking cycles, and deleting old tasks."""
+"""The work of owners that needs I/O: validating children, sending letters, breaking cycles, and deleting old tasks.
+
+A job changes an owner only through the driver, and assumes nothing to be unchanged after an `await`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, assert_never
+from typing import Any, Protocol, assert_never
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter, TaskStatus
-from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError, WaitCycle
 from coordinator.common.runtime.background import BackgroundTasks
@@ -17,12 +20,14 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
-from worker_agent.tasks.owner import cycles, letters, queries, retention
+from worker_agent.tasks.owner import cycles, retention
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.requests import CheckChild, Job, Probe, Recheck, SendLetters, VisitSchedule, Watch
-from worker_agent.tasks.owner.rows import Home
-from worker_agent.tasks.owner.schedules import Scheduler
+from worker_agent.tasks.owner.scheduler import RunChecks, Scheduler
+from worker_agent.tasks.owner.store import indexes
+from worker_agent.tasks.owner.store.home import Home, Shard
+from worker_agent.tasks.owner.store.indexes import Index
 
 CONFIRM_S = 0.1
 """Time for a wait that has just ended to be reported, before a cycle is read again."""
@@ -30,14 +35,8 @@ CONNECT_TIMEOUT_S = 3.0
 """Windows takes 2 s to report a refused connection."""
 
 
-class Cluster(Protocol):
+class Cluster(RunChecks, Protocol):
     """What owners need of the rest of the cluster. Methods raise CoordinatorError."""
-
-    async def check_arguments(self, submission: TaskSubmission) -> None:
-        """Validate a submission against the newest catalog, and keep any blob with its arguments from being deleted."""
-
-    async def charge(self, submission: TaskSubmission) -> None:
-        """Count a submission against its user's quota."""
 
     async def deliver(self, key_hash: int, sent: Sequence[Letter]) -> Sequence[AttemptReply]:
         """Send letters to the owner of a key hash, and return its replies."""
@@ -59,55 +58,72 @@ class Jobs:
 
     def start(self, job: Job) -> None:
         """Start a job in the background."""
-        spawn = self._driver.spawn
         match job:
             case CheckChild():
-                spawn(job.attempt.owner, self._check_child(job))
+                self._spawn(job.attempt.home.shard, partial(self._check_child, job))
             case Watch():
-                spawn(job.attempt.owner, self._watch(job))
-            case SendLetters(home, key_hash):
-                spawn(home.owner, self._send_letters(home, key_hash))
-            case Recheck(owner, task_ids):
-                spawn(owner, self._recheck(owner, [each for each in task_ids if each not in self._rechecking]))
-            case VisitSchedule(home, name):
-                spawn(home.owner, self._scheduler.visit(home, name))
-            case Probe(instance):
-                self.probes.spawn(self._probe(instance))
+                self._spawn(job.attempt.home.shard, partial(self._watch, job))
+            case SendLetters():
+                self._spawn(job.home.shard, partial(self._send_letters, job))
+            case Recheck():
+                task_ids = [each for each in job.task_ids if each not in self._rechecking]
+                self._spawn(job.shard, partial(self._recheck, task_ids))
+            case VisitSchedule():
+                self._spawn(job.home.shard, partial(self._scheduler.visit, home=job.home, name=job.name))
+            case Probe():
+                self.probes.spawn(self._probe(job.instance))
             case _:
                 assert_never(job)
 
-    async def _check_child(self, job: CheckChild) -> None:
+    def _spawn(self, shard: Shard, work: Callable[[Owner], Coroutine[Any, Any, None]]) -> None:
+        """Run some work for as long as its shard's owner lasts, unless that has been discarded already."""
+        owner = self._driver.node.owner_of.get(shard)
+        if owner:
+            self._driver.spawn(owner, work(owner))
+
+    # Children and letters
+
+    async def _check_child(self, job: CheckChild, owner: Owner) -> None:
         refusal = None
         try:
             await self._cluster.check_arguments(job.child.submission)
         except CoordinatorError as error:
             refusal = error
-        self._driver.apply(job.attempt.on_child_checked, job.number, job.child, refusal)
+        self._driver.apply(owner.children.on_checked, job, refusal)
 
-    async def _watch(self, job: Watch) -> None:
-        attempt, task_id, backoff = job.attempt, job.letter.watch, Backoff(0.05, 2.0)
+    async def _watch(self, job: Watch, owner: Owner) -> None:
+        attempt = job.attempt
+        task_id = job.letter.watch
+        backoff = Backoff(0.05, 2.0)
         while attempt.is_current and task_id in attempt.awaited:
             with suppress(CoordinatorError):
                 (reply,) = await self._cluster.deliver(model.task_hash(task_id), [job.letter])
-                self._driver.apply(attempt.on_watched, task_id, reply)
+                self._driver.apply(owner.awaits.on_watched, attempt, task_id, reply)
                 return
             await asyncio.sleep(backoff.next_s())
 
-    async def _send_letters(self, home: Home, key_hash: int) -> None:
-        backoff, destination = Backoff(0.05, 5.0), home.destinations.get(key_hash)
-        while destination is not None and home.destinations.get(key_hash) is destination:  # An erasure replaces it.
-            if not (page := await self._driver.ask(home, partial(letters.next_page, home, key_hash))):
+    async def _send_letters(self, job: SendLetters, owner: Owner) -> None:
+        outbox = owner.outbox
+        home = job.home
+        backoff = Backoff(0.05, 5.0)
+        destination = outbox.destination(home, job.key_hash)
+        # An erasure drops the destination. A later letter creates another, which has its own job.
+        while destination is not None and outbox.destination(home, job.key_hash) is destination:
+            page = await self._driver.ask(home, partial(outbox.next_page, home, job.key_hash))
+            if not page:
                 return
             try:
-                replies = await self._cluster.deliver(key_hash, list(page.values()))
+                replies = await self._cluster.deliver(job.key_hash, list(page.values()))
             except CoordinatorError:
-                self._driver.apply(letters.release_senders, home)
+                self._driver.apply(outbox.on_unreachable, home)
                 await asyncio.sleep(backoff.next_s())
                 continue
             backoff.reset()
-            self._driver.apply(letters.on_delivered, home, key_hash, list(page), replies)
+            self._driver.apply(outbox.on_delivered, home, job.key_hash, dict(zip(page, replies, strict=True)))
 
-    async def _recheck(self, owner: Owner, task_ids: list[str]) -> None:
+    # Waits
+
+    async def _recheck(self, task_ids: list[str], owner: Owner) -> None:
         """Poll the tasks that these tasks await, and break deadlocks.
 
         A task is woken if one that it awaits has ended or no longer exists. This covers a lost `wake` letter, for
@@ -116,37 +132,57 @@ class Jobs:
         self._rechecking.update(task_ids)
         try:
             graph = await cycles.explore(self._cluster.statuses, task_ids)
-            found: dict[str, list[TaskStatus]] = {}
-            for waiter in (graph[each] for each in task_ids if each in graph and graph[each].attempt):
-                for awaited in filter(None, map(graph.get, waiter.waits_for)):
-                    if not awaited.state or awaited.state in model.FINAL_STATES:
-                        self._driver.apply(owner.wake, owner.gate_of(waiter.id), waiter.id, awaited.id)
-                    elif awaited.waits_for and (cycle := cycles.find_cycle(graph, waiter.id, awaited.id)):
-                        cycle = cycles.from_victim(cycle)
-                        found[cycle[0].id] = cycle
-                await asyncio.sleep(0)
-            if found:
-                await asyncio.sleep(CONFIRM_S)
-                again = await self._cluster.statuses({each.id for cycle in found.values() for each in cycle})
-                for cycle in found.values():
-                    if cycles.is_confirmed(cycle, again):
-                        await self._break(owner, cycle)
+            by_victim: dict[str, list[TaskStatus]] = {}
+            for task_id in task_ids:
+                if task_id in graph and graph[task_id].attempt:  # It still awaits results.
+                    by_victim |= self._check_waits(owner, graph[task_id], graph)
+                    await asyncio.sleep(0)
+            if by_victim:
+                await self._break_confirmed(owner, list(by_victim.values()))
         finally:
             self._rechecking.difference_update(task_ids)
 
+    def _check_waits(
+        self, owner: Owner, waiter: TaskStatus, graph: Mapping[str, TaskStatus]
+    ) -> dict[str, list[TaskStatus]]:
+        """Wake a task for each wait that is over. Return the cycles through its other waits, by their victims' ids."""
+        by_victim = {}
+        for awaited_id in waiter.waits_for:
+            awaited = graph.get(awaited_id)
+            if awaited is None:  # Its owner has not answered.
+                continue
+            if awaited.state == retention.MISSING or awaited.state in model.FINAL_STATES:
+                self._driver.apply(owner.inbox.wake, waiter.id, awaited_id)
+            elif awaited.waits_for:
+                cycle = cycles.find_cycle(graph, waiter.id, awaited_id)
+                if cycle:
+                    cycle = cycles.from_victim(cycle)
+                    by_victim[cycle[0].id] = cycle
+        return by_victim
+
+    async def _break_confirmed(self, owner: Owner, found: list[list[TaskStatus]]) -> None:
+        await asyncio.sleep(CONFIRM_S)
+        again = await self._cluster.statuses({each.id for cycle in found for each in cycle})
+        for cycle in found:
+            if cycles.is_confirmed(cycle, again):
+                await self._break(owner, cycle)
+
     async def _break(self, owner: Owner, cycle: list[TaskStatus]) -> None:
         """Fail the first task's wait. If it is not running here, wake it, so that its own owner finds the cycle."""
-        victim, awaited = cycle[0], cycle[1 % len(cycle)]
-        entry = owner.entries.get(victim.id)
-        if entry is None or (attempt := entry.attempt) is None or attempt.number != victim.attempt:
+        victim = cycle[0]
+        awaited = cycle[1] if len(cycle) > 1 else victim
+        attempt = owner.table.attempt_of(victim.id)
+        if attempt is None or attempt.number != victim.attempt:
             with suppress(CoordinatorError):
                 await self._cluster.deliver(model.task_hash(victim.id), [Letter(wake=victim.id, sender_id=awaited.id)])
             return
         error = encode_error(WaitCycle(cycles.describe_cycle(cycle)))
-        self._driver.apply(attempt.on_watched, awaited.id, AttemptReply(error=error))
+        self._driver.apply(owner.awaits.on_watched, attempt, awaited.id, AttemptReply(error=error))
         # Cancel the blocked child. If it ran later, it could create the same cycle again.
         if cycles.blocked_task(cycle) and awaited.parent_id == victim.id:
-            self._driver.apply(letters.post, attempt.home, Letter(cancel=awaited.id, sender_id=victim.id))
+            self._driver.apply(owner.outbox.post, attempt.home, Letter(cancel=awaited.id, sender_id=victim.id))
+
+    # Instances
 
     async def _probe(self, instance: AttachedInstance) -> None:
         backoff = Backoff(0.02, 0.5)  # A dying process can close its stream before its listening socket.
@@ -157,7 +193,7 @@ class Jobs:
                     await connect(instance.address)
                 except ConnectionRefusedError:
                     self._driver.apply(self._driver.node.on_refused, instance, incarnation)
-                except OSError:
+                except OSError:  # A timeout or a missing route does not show that it is dead.
                     pass
                 await asyncio.sleep(backoff.next_s())
         finally:
@@ -167,28 +203,39 @@ class Jobs:
 
     async def sweep(self, owner: Owner) -> None:
         """Delete an owner's tasks that are too old, or over its budget."""
-        apply, now_ms = self._driver.apply, owner.clock.wall_ms()
-        if owner.stored_bytes > owner.settings.history_bytes_max:
-            for home in list(owner.homes.values()):
-                apply(retention.measure, home)
+        now_ms = owner.context.clock.wall_ms()
+        homes = owner.homes
+        if owner.retention.is_over_budget:  # Delete nothing early on an estimate.
+            for home in list(homes.by_name.values()):
+                self._driver.apply(homes.measure, home)
                 await asyncio.sleep(0)
-        excess = retention.excess_bytes(owner)
-        for home in [each for each in owner.homes.values() if each.sweep_ms <= now_ms or each in excess]:
-            home.sweep_ms, excess_bytes = float("inf"), excess.get(home, 0)
-            for kind in retention.KINDS:
-                after: str | None = ""
-                while after is not None and queries.has_tasks(home, kind):
-                    page = apply(retention.select, home, kind, after, excess_bytes)
-                    excess_bytes, after = excess_bytes - page.size_bytes, page.after or None
-                    if page.task_ids:
-                        statuses = await self._cluster.statuses(page.relatives)
-                        await self._driver.ask(home, partial(retention.delete_unneeded, home, page.task_ids, statuses))
-                    await asyncio.sleep(0)
-            apply(retention.measure, home)
-            if retention.is_unused(home):
-                owner.drop_home(home)
+        excess_bytes = owner.retention.excess_bytes()
+        due_homes = [each for each in homes.by_name.values() if each.sweep_ms <= now_ms or each in excess_bytes]
+        for home in due_homes:
+            await self._sweep_home(owner, home, excess_bytes.get(home, 0))
+            self._driver.apply(homes.measure, home)
+            if owner.is_unused(home):
+                homes.drop(home)
             elif not home.stored_bytes:  # The home has no task whose end would schedule another sweep.
-                home.sweep_ms = now_ms + retention.ttl_ms(home, "done")
+                home.sweep_ms = now_ms + owner.indexes.ttl_ms(Index.DONE)
+
+    async def _sweep_home(self, owner: Owner, home: Home, excess_bytes: int) -> None:
+        home.sweep_ms = math.inf  # Each task that stays lowers it again.
+        for index in retention.SWEPT_INDEXES:
+            after = ""
+            while indexes.may_have_tasks(home, index):
+                select = partial(owner.retention.select, home, index, after=after, excess_bytes=excess_bytes)
+                page = self._driver.apply(select)
+                excess_bytes -= page.size_bytes
+                if page.task_ids:
+                    statuses = await self._cluster.statuses(page.relatives)
+                    await self._driver.ask(
+                        home, partial(owner.retention.delete_unneeded, home, page.task_ids, statuses)
+                    )
+                await asyncio.sleep(0)
+                after = page.after
+                if not after:
+                    break
 
 
 async def connect(address: str) -> str:
@@ -197,6 +244,6 @@ async def connect(address: str) -> str:
         transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *split_address(address))
     peer = transport.get_extra_info("peername")
     transport.close()
-    if not peer:
+    if not peer:  # The other side has already closed it.
         raise ConnectionResetError(address)
     return join_address(*peer[:2])

@@ -44,15 +44,18 @@ TRANSITIONS = {
 }
 ATTEMPTS_KEPT = 10
 SIGNAL_IDS_KEPT = 16
+"""A repeat of one of this many consumed signals is still recognized."""
 ERROR_CODE_CHARS_MAX = 64
 CANCEL_REASON = "a caller cancelled it"
 FREE_LOSSES = 3
 """This many lost attempts are not counted as failures. Further ones are, because the task may be killing its
 machines."""
 OUTAGE_S_MAX = 3_600.0
-OUTAGE_DELAY_S_MIN, OUTAGE_DELAY_S_MAX = 0.1, 30.0
+OUTAGE_DELAY_S_MIN = 0.1
+OUTAGE_DELAY_S_MAX = 30.0
 """Bounds of the retry delay in an outage. The maximum also spreads out the retries once the outage has ended."""
-PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX = 1.0, 600.0
+PAUSE_DELAY_S_MIN = 1.0
+PAUSE_DELAY_S_MAX = 600.0
 
 
 def move(task: Task, state: task_pb2.TaskState.ValueType) -> None:
@@ -62,12 +65,15 @@ def move(task: Task, state: task_pb2.TaskState.ValueType) -> None:
     task.state = state
 
 
-def finish(row: TaskRow, state: task_pb2.TaskState.ValueType, now_ms: int, error: str = "") -> None:
+def finish(row: TaskRow, state: task_pb2.TaskState.ValueType, now_ms: int, *, error: str = "") -> None:
     """Move a task to a final state."""
-    move(task := row.task, state)
-    task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
+    task = row.task
+    move(task, state)
+    task.finished_unix_ms = now_ms
+    task.error = error[:ERROR_CHARS_MAX]
     task.ClearField("wait")
-    if task.signals and state not in REDRIVABLE_STATES and state != FORWARDED:
+    may_use_signals = state in REDRIVABLE_STATES or state == FORWARDED  # After a redrive, or in its next stage.
+    if task.signals and not may_use_signals:
         drop_signals(row, [each.id for each in task.signals])
 
 
@@ -80,13 +86,13 @@ def drop_signals(row: TaskRow, ids: Collection[str]) -> None:
         del row.task.signals[index]
 
 
-def start_attempt(task: Task, instance_id: str, incarnation: str, due_ms: int, now_ms: int) -> None:
+def start_attempt(task: Task, *, instance_id: str, incarnation: str, due_ms: int, now_ms: int) -> None:
     """Move a waiting task to RUNNING, and add an attempt on an instance to its record."""
     move(task, RUNNING)
     task.ClearField("wait")
     number = task.attempts[-1].number + 1 if task.attempts else 1
     task.latency_origin_unix_ms = task.latency_origin_unix_ms or due_ms
-    del task.attempts[: 1 - ATTEMPTS_KEPT]
+    del task.attempts[: 1 - ATTEMPTS_KEPT]  # Leave room for the new one.
     task.attempts.add(number=number, instance_id=instance_id, incarnation=incarnation, started_unix_ms=now_ms)
 
 
@@ -95,96 +101,150 @@ def note_usage(task: Task, usage: AttemptUsage) -> None:
     attempt = task.attempts[-1]
     task.tokens += usage.tokens - attempt.tokens
     task.output_tokens += usage.output_tokens - attempt.output_tokens
-    attempt.tokens, attempt.output_tokens = usage.tokens, usage.output_tokens
-    attempt.cost_usd, attempt.unpriced_calls = usage.cost_usd, usage.unpriced_calls
+    attempt.tokens = usage.tokens
+    attempt.output_tokens = usage.output_tokens
     attempt.cached_tokens = usage.cached_tokens
+    attempt.cost_usd = usage.cost_usd
+    attempt.unpriced_calls = usage.unpriced_calls
 
 
 def note_progress(task: Task) -> None:
     """Reset a task's counts of failures, lost attempts and pauses, and its outage, because it has made progress."""
-    task.failures = task.losses = task.pauses = task.outage_unix_ms = 0
+    task.failures = 0
+    task.losses = 0
+    task.pauses = 0
+    task.outage_unix_ms = 0
 
 
 def end_attempt(
     row: TaskRow,
     result: AttemptResult,
     now_ms: int,
+    *,
     settings: TaskSettings,
     rng: random.Random,
-    *,
     backs_off: bool,
     was_idle: bool,
 ) -> None:
     """Record the end of the running attempt, and finish or requeue the task.
 
     Args:
+        backs_off: A retry after a failure is delayed.
         was_idle: The handler was only waiting, so a crash of its process was probably caused by another task.
     """
-    task, outcome = row.task, result.outcome
+    task = row.task
     attempt = task.attempts[-1]
-    attempt.finished_unix_ms, attempt.outcome = now_ms, outcome
+    attempt.finished_unix_ms = now_ms
+    attempt.outcome = result.outcome
     row.ClearField("interruption")
-    if outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
-        task.result, task.finish_reason = result.result, result.finish_reason[:ERROR_CODE_CHARS_MAX]
-        task.pauses, task.outage_unix_ms, task.awaited_resident = 0, 0, ""
-        has_next = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
-        finish(row, FORWARDED if has_next else SUCCEEDED, now_ms)
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+        _succeed(row, result, now_ms)
         return
-    attempt.error, task.awaited_resident = result.error[:ERROR_CHARS_MAX], result.resident[:ERROR_CODE_CHARS_MAX]
+
+    attempt.error = result.error[:ERROR_CHARS_MAX]
     attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
-    task.isolate |= result.isolate or outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
-    is_loss = outcome == task_pb2.ATTEMPT_OUTCOME_LOST or (was_idle and outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED)
-    is_final = result.is_final or outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED
-    task.losses += is_loss
-    is_failure = task.losses > FREE_LOSSES if is_loss else is_final or outcome in RETRIED_OUTCOMES
-    task.failures += is_failure
-    task.pauses = task.pauses + 1 if outcome == task_pb2.ATTEMPT_OUTCOME_PAUSED else 0
-    task.outage_unix_ms = (task.outage_unix_ms or now_ms) if outcome == task_pb2.ATTEMPT_OUTCOME_OUTAGE else 0
-    if outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
-        task.interruptions += 1
-        task.restarts += not result.steps_aside
+    task.awaited_resident = result.resident[:ERROR_CODE_CHARS_MAX]
+    if result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED:
+        task.isolate = True
+    is_failure = _count_failure(task, result, was_idle=was_idle)
+    _count_obstacles(task, result, now_ms)
+
     if task.cancel_requested:
-        finish(row, CANCELLED, now_ms, CANCEL_REASON)
+        finish(row, CANCELLED, now_ms, error=CANCEL_REASON)
     elif task.has_deadline and now_ms >= task.expires_unix_ms:
-        finish(row, EXPIRED, now_ms, "the deadline passed while it was running")
+        finish(row, EXPIRED, now_ms, error="the deadline passed while it was running")
     elif task.has_deadline and result.is_child_late:
-        finish(row, EXPIRED, now_ms, f"a child could not finish before the deadline: {attempt.error}")
-    elif is_final or task.failures >= task.attempts_max:
-        finish(row, FAILED, now_ms, attempt.error)
+        finish(row, EXPIRED, now_ms, error=f"a child could not finish before the deadline: {attempt.error}")
+    elif _is_final(result) or task.failures >= task.attempts_max:
+        finish(row, FAILED, now_ms, error=attempt.error)
         task.error_code = result.error_code[:ERROR_CODE_CHARS_MAX]
     elif task.outage_unix_ms:
-        _wait_out_outage(row, max(0, result.retry_after_s), now_ms, settings, rng)
+        _wait_out_outage(row, now_ms, asked_s=max(0, result.retry_after_s), settings=settings, rng=rng)
     elif task.pauses:
         delay_s = backoff_s(task.pauses, PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX) * rng.uniform(0.8, 1)
         _suspend(task, task_pb2.WakeCondition(until_unix_ms=now_ms + round(1000 * delay_s)), now_ms)
     elif result.retry_after_s > WAIT_S_MAX:
-        finish(row, FAILED, now_ms, f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
-    elif outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
+        finish(row, FAILED, now_ms, error=f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
+    elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
         task.losses = 0  # It has replayed its whole journal without killing a machine.
         _suspend(task, result.wait, now_ms)
     else:
         delay_s = max(0, result.retry_after_s)
         if not delay_s and is_failure and backs_off:
             delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
-        move(task, WAITING)
-        task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))
-        if not task.has_deadline:  # The time to live counts only the time during which the task is due but not running.
-            task.expires_unix_ms += max(0, task.due_unix_ms - attempt.started_unix_ms)
+        _retry(task, now_ms, delay_s)
 
 
-def _wait_out_outage(row: TaskRow, asked_s: float, now_ms: int, settings: TaskSettings, rng: random.Random) -> None:
+def _succeed(row: TaskRow, result: AttemptResult, now_ms: int) -> None:
+    task = row.task
+    task.result = result.result
+    task.finish_reason = result.finish_reason[:ERROR_CODE_CHARS_MAX]
+    task.pauses = 0
+    task.outage_unix_ms = 0
+    task.awaited_resident = ""
+    has_next_stage = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
+    finish(row, FORWARDED if has_next_stage else SUCCEEDED, now_ms)
+
+
+def _is_final(result: AttemptResult) -> bool:
+    """Return whether another attempt would end in the same way."""
+    return result.is_final or result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED
+
+
+def _count_failure(task: Task, result: AttemptResult, *, was_idle: bool) -> bool:
+    """Count an attempt as lost, failed, both or neither. Return whether it has used one of `attempts_max`."""
+    is_idle_crash = was_idle and result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_LOST or is_idle_crash:
+        task.losses += 1
+        is_failure = task.losses > FREE_LOSSES
+    else:
+        is_failure = _is_final(result) or result.outcome in RETRIED_OUTCOMES
+    if is_failure:
+        task.failures += 1
+    return is_failure
+
+
+def _count_obstacles(task: Task, result: AttemptResult, now_ms: int) -> None:
+    """Track a task's pauses, outage and interruptions. Any other outcome ends a pause or an outage."""
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_PAUSED:
+        task.pauses += 1
+    else:
+        task.pauses = 0
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_OUTAGE:
+        task.outage_unix_ms = task.outage_unix_ms or now_ms
+    else:
+        task.outage_unix_ms = 0
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_INTERRUPTED:
+        task.interruptions += 1
+        if not result.steps_aside:
+            task.restarts += 1
+
+
+def _retry(task: Task, now_ms: int, delay_s: float) -> None:
+    move(task, WAITING)
+    task.due_unix_ms = now_ms + math.ceil(round(delay_s * 1000, 3))  # Without `round`, a float's error could add 1 ms.
+    if not task.has_deadline:  # The time to live counts only the time during which the task is due but not running.
+        task.expires_unix_ms += max(0, task.due_unix_ms - task.attempts[-1].started_unix_ms)
+
+
+def _wait_out_outage(row: TaskRow, now_ms: int, *, asked_s: float, settings: TaskSettings, rng: random.Random) -> None:
     """Schedule a retry during a provider outage, or fail the task if the outage would exceed `OUTAGE_S_MAX`.
 
     The delay grows with the length of the outage so far. It is at least `asked_s`, the provider's requested delay.
     """
-    task, lasted_s = row.task, (now_ms - row.task.outage_unix_ms) / 1000
-    if lasted_s + asked_s > OUTAGE_S_MAX and not (task.has_deadline and row.traits.outlasts_outages):
+    task = row.task
+    lasted_s = (now_ms - task.outage_unix_ms) / 1000
+    waits_until_deadline = task.has_deadline and row.traits.outlasts_outages
+    if lasted_s + asked_s > OUTAGE_S_MAX and not waits_until_deadline:
         asked = f", and was asked to wait {asked_s:.0f} s more" if asked_s else ""
-        finish(row, FAILED, now_ms, f"it gave up after an outage of {lasted_s:.0f} s{asked}: {task.attempts[-1].error}")
+        error = f"it gave up after an outage of {lasted_s:.0f} s{asked}: {task.attempts[-1].error}"
+        finish(row, FAILED, now_ms, error=error)
         return
+    # Half of the delay is random, so that the tasks of one outage do not all come back together.
     spread_s = min(max(lasted_s, asked_s / 2, settings.backoff_s, OUTAGE_DELAY_S_MIN), OUTAGE_DELAY_S_MAX) / 2
+    delay_s = max(asked_s, spread_s) + rng.uniform(0, spread_s)
     move(task, WAITING)
-    task.due_unix_ms = now_ms + math.ceil(1000 * (max(asked_s, spread_s) + rng.uniform(0, spread_s)))
+    task.due_unix_ms = now_ms + math.ceil(1000 * delay_s)
     if not task.has_deadline:
         task.expires_unix_ms = NEVER_MS
 
@@ -194,8 +254,8 @@ def _suspend(task: Task, wait: task_pb2.WakeCondition, now_ms: int) -> None:
     task.due_unix_ms = now_ms
     if not task.has_deadline:
         task.expires_unix_ms = NEVER_MS
-    # A signal may have arrived while the handler was suspending.
-    if (wait.until_unix_ms or wait.children) and not any(is_awaited(wait, each) for each in task.signals):
+    has_signal = any(is_awaited(wait, each) for each in task.signals)  # It came while the handler was suspending.
+    if (wait.until_unix_ms or wait.children) and not has_signal:
         task.wait.CopyFrom(wait)
         task.due_unix_ms = max(now_ms, wait.until_unix_ms or NEVER_MS)
 
@@ -204,6 +264,7 @@ def wake(task: Task, now_ms: int) -> None:
     """End a suspended task's wait. Waking one too early only costs a replay."""
     task.ClearField("wait")
     task.due_unix_ms = min(task.due_unix_ms, now_ms)
+    # The wait was intended, so it does not count as latency.
     task.latency_origin_unix_ms += max(0, task.due_unix_ms - task.attempts[-1].finished_unix_ms)
 
 
@@ -211,19 +272,33 @@ def redrive(task: Task, now_ms: int) -> None:
     """Requeue a dead letter or an expired task with a new attempt budget and time to live."""
     move(task, WAITING)
     note_progress(task)
-    task.finished_unix_ms = task.started_unix_ms = task.latency_origin_unix_ms = 0
-    task.has_deadline = task.cancel_requested = task.has_output = False
-    task.error = task.error_code = task.taker_id = ""
-    task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)
-    task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
+    task.started_unix_ms = 0
+    task.finished_unix_ms = 0
+    task.latency_origin_unix_ms = 0
+    task.has_deadline = False
+    task.has_output = False
+    task.cancel_requested = False
+    task.error = ""
+    task.error_code = ""
+    task.taker_id = ""
+    task.run_unix_ms = max(now_ms, task.run_unix_ms + 1)  # It must grow: that is what redrives the failed children.
+    task.due_unix_ms = now_ms
+    task.expires_unix_ms = now_ms + ttl_ms(task)
+
+
+def ttl_ms(task: Task) -> int:
+    """Return how long a task without a deadline may be due without starting."""
+    return round(1000 * CLASSES[task.priority].ttl_s)
 
 
 def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
     """Return the submission, without its id, that continues a forwarded pipeline item."""
     position = task_pb2.PipelinePosition()
     position.CopyFrom(task.pipeline)
-    position.stage, position.instance_pool = position.stage + 1, ""
-    stage, result = position.definition.stages[position.stage], task.result or "null"
+    position.stage += 1
+    position.instance_pool = ""
+    stage = position.definition.stages[position.stage]
+    result = task.result or "null"
     return task_pb2.TaskSubmission(
         name=stage.task,
         arguments=f"{{{json.dumps(stage.parameter)}:{result}}}" if stage.parameter else result,
@@ -246,3 +321,8 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
 def time_left_s(task: Task, now_ms: int) -> float:
     """Return the time until a task's deadline, which is never 0."""
     return max(1, task.expires_unix_ms - now_ms) / 1000
+
+
+def child_key(parent: Task, key: str) -> str:
+    """Return the idempotency key of a child. A later parent with the same id gets other children."""
+    return f"{parent.id}.{parent.submitted_unix_ms}/{key}"

@@ -18,20 +18,20 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
-from operator import attrgetter
 from typing import cast
 
-from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, InstanceHello, OwnerMessage
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
-from worker_agent.tasks.owner.attempts import OwnerAttempt
-from worker_agent.tasks.owner.machine import Owner, OwnerContext
+from worker_agent.tasks.owner.attempts.awaits import schedule_recheck
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.machine import Owner, first_timer_ms, owners_with_work
 from worker_agent.tasks.owner.requests import Probe, Recheck
-from worker_agent.tasks.owner.rows import RowBatch
+from worker_agent.tasks.owner.store.home import RowBatch, Shard
+from worker_agent.tasks.owner.store.live import OwnerAttempt
 
 CHECK_S = 0.25
 """The period of the checks of running attempts."""
@@ -50,44 +50,58 @@ class TaskNode:
         self.context = context
         self.dispatcher = context.dispatcher
         self.owners: list[Owner] = []
+        self.owner_of: dict[Shard, Owner] = {}
+        """The same owners. A home, an attempt or a job knows only its shard."""
         self.wake_at_s = math.inf
-        self._clock = context.dispatcher.clock
+        self._clock = context.clock
         self._suspect_s = suspect_s
         self._suspects: Collection[str] = ()
         self._suspected_at_s = -math.inf
         self._check_at_s = math.inf
         self._probed: set[AttachedInstance] = set()
 
-    def owner_at(self, key_hash: int) -> Owner | None:
-        """Return the owner of a key hash, if it is here and has loaded its tasks."""
-        for owner in self.owners:
-            if owner.first_hash <= key_hash <= owner.last_hash and owner.is_loaded:
-                return owner
-        return None
+    # Owners
+
+    def add(self, owner: Owner) -> None:
+        """Include an owner in the ticks, unless it is already."""
+        self.owner_of[owner.shard] = owner
+        self.owners = list(self.owner_of.values())
 
     def close(self, owner: Owner) -> None:
         """Discard an owner."""
+        del self.owner_of[owner.shard]
         self.owners.remove(owner)
         owner.close()
 
+    def owner_at(self, key_hash: int) -> Owner | None:
+        """Return the owner of a key hash, if it is here and has loaded its tasks."""
+        for owner in self.owners:
+            if owner.first_hash <= key_hash <= owner.last_hash and owner.shard.is_loaded:
+                return owner
+        return None
+
+    # News from the masters
+
     def set_catalog(self, catalog: Catalog) -> None:
         """Switch to a new catalog, and move the queued tasks whose pools have changed."""
-        old, self.context.catalog = self.context.catalog.tasks, catalog
+        old = self.context.catalog.tasks
+        self.context.catalog = catalog
         self.context.delivery_tasks = {
             each.traits.delivers_thread: name for name, each in catalog.tasks.items() if each.traits.delivers_thread
         }
         for name in catalog.pools:
-            self.dispatcher.pool(name)
-        needs = attrgetter("pool", "resident_memory_mb")
-        if any(name not in old or needs(old[name]) != needs(each) for name, each in catalog.tasks.items()):
+            self.dispatcher.pool(name)  # This creates it, so that an idle pool has statistics too.
+        # Following the catalog looks at every queued task, and most changes only concern the instances.
+        if not all(name in old and _needs_same_slots(old[name], each) for name, each in catalog.tasks.items()):
             for owner in self.owners:
-                owner.follow_pools()
+                owner.placement.follow_catalog()
 
     def on_leader(self, others_usage: Mapping[str, float], suspects: Collection[str]) -> None:
         """Apply a lease grant's data: the other dispatchers' usage, and the workers that the leader suspects."""
         self.dispatcher.set_others(others_usage)
         if suspects or self._suspects:
-            self._suspects, self._suspected_at_s = set(suspects), self._clock.monotonic()
+            self._suspects = set(suspects)
+            self._suspected_at_s = self._clock.monotonic()
             self._check_at_s = min(self._check_at_s, self._suspected_at_s)
 
     @property
@@ -102,22 +116,19 @@ class TaskNode:
         instance = self.dispatcher.instance(hello.instance_id)
         self.dispatcher.disconnect(instance)
         if instance.incarnation != hello.incarnation:
-            instance.incarnation, instance.address = hello.incarnation, ""
+            instance.incarnation = hello.incarnation
+            instance.address = ""
         instance.is_stateless = is_stateless
         instance.set_stream(wake)
         for attempt in _attempts(instance):
-            if attempt.is_current and not self._has_restarted(attempt):
-                attempt.reclaim()
+            if not attempt.is_current:
+                continue
+            leases = self.owner_of[attempt.home.shard].leases
+            if _has_restarted(attempt):
+                leases.lose(attempt, "restarted")
+            else:
+                leases.reclaim(attempt)
         return instance
-
-    def _has_restarted(self, attempt: OwnerAttempt) -> bool:
-        instance = attempt.instance
-        is_old = (
-            bool(instance.wake) and not attempt.offer and attempt.task.attempts[-1].incarnation != instance.incarnation
-        )
-        if is_old:
-            attempt.lose("restarted")
-        return is_old
 
     def disconnect(self, instance: AttachedInstance) -> None:
         """End an instance's stream. It keeps its attempts until its lease ends or it is found dead."""
@@ -126,10 +137,11 @@ class TaskNode:
 
     def on_refused(self, instance: AttachedInstance, incarnation: str) -> None:
         """End the attempts of an instance whose address has refused a connection, unless it has reconnected."""
-        if not instance.wake and instance.incarnation == incarnation:
-            for attempt in _attempts(instance):
-                if attempt.is_current and not attempt.offer:
-                    attempt.lose("is dead: it refused a connection")
+        if instance.wake or instance.incarnation != incarnation:
+            return
+        for attempt in _attempts(instance):
+            if attempt.is_current and not attempt.offer:  # One that was never sent is withdrawn, and not lost.
+                self.owner_of[attempt.home.shard].leases.lose(attempt, "is dead: it refused a connection")
 
     def end_probe(self, instance: AttachedInstance) -> None:
         """Note that a `Probe` has ended."""
@@ -138,49 +150,75 @@ class TaskNode:
     def on_frame(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
         """Apply a frame from an instance's current stream."""
         self.dispatcher.on_frame(instance, frame)
-        claims = cast(dict[int, OwnerAttempt], instance.claims)
+        attempts = cast(dict[int, OwnerAttempt], instance.claims)
         for message in frame.messages:
+            attempt = attempts.get(message.attempt_id)
             # Ignore unknown attempts, which may have a new owner. If not, the instance lists them in `strays`.
-            if (attempt := claims.get(message.attempt_id)) and not attempt.offer:
-                attempt.receive(message)
+            if attempt and not attempt.offer:
+                self.owner_of[attempt.home.shard].receiver.receive(attempt, message)
         if frame.is_heartbeat:
-            instance.confirm(Confirmation(sent_s=frame.sent_s))
-            held: defaultdict[Owner, list[int]] = defaultdict(list)
-            for attempt in filter(None, map(claims.get, set(frame.held))):
-                attempt.heard_at_s = instance.heard_at_s
-                held[attempt.owner].append(attempt.id)
-            for owner, ids in held.items():
-                owner.gate.later(instance.confirm, Confirmation(sent_s=frame.sent_s, attempt_ids=ids))
+            held = [attempts[each] for each in set(frame.held) if each in attempts]
+            self._on_heartbeat(instance, held, frame.sent_s)
         for attempt_id, task_id in frame.strays.items():
-            if attempt := claims.get(attempt_id):
-                attempt.heard_at_s = instance.heard_at_s
-                if instance.heard_at_s >= attempt.reclaimed_at_s + self._suspect_s:
-                    attempt.reclaim()
-                continue
-            with suppress(TaskNotFound):
-                if current := self.owner_at(task_hash(task_id)):
-                    revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
-                    current.gate_of(task_id).later(instance.send, revocation)
+            if attempt_id in attempts:
+                self._on_stray(attempts[attempt_id])
+            else:
+                self._revoke_unknown(instance, attempt_id, task_id)
+
+    def _on_heartbeat(self, instance: AttachedInstance, held: list[OwnerAttempt], sent_s: float) -> None:
+        instance.confirm(Confirmation(sent_s=sent_s))
+        ids_by_shard: defaultdict[Shard, list[int]] = defaultdict(list)
+        for attempt in held:
+            attempt.heard_at_s = instance.heard_at_s
+            ids_by_shard[attempt.home.shard].append(attempt.id)
+        # A confirmation lets attempts start steps, so only an owner that is known to be current may send it.
+        for shard, ids in ids_by_shard.items():
+            self.owner_of[shard].homes.gate.later(instance.confirm, Confirmation(sent_s=sent_s, attempt_ids=ids))
+
+    def _on_stray(self, attempt: OwnerAttempt) -> None:
+        """Claim an attempt whose instance does not know its owner, unless the last claim may still be under way."""
+        attempt.heard_at_s = attempt.instance.heard_at_s
+        if attempt.heard_at_s >= attempt.reclaimed_at_s + self._suspect_s:
+            self.owner_of[attempt.home.shard].leases.reclaim(attempt)
+
+    def _revoke_unknown(self, instance: AttachedInstance, attempt_id: int, task_id: str) -> None:
+        """Revoke an attempt that is not current here, if its task's owner is here."""
+        try:
+            owner = self.owner_at(task_hash(task_id))
+        except TaskNotFound:  # The id is malformed.
+            return
+        if owner:
+            revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
+            owner.table.gate_of(task_id).later(instance.send, revocation)
 
     # Ticks
 
     def end_tick(self) -> list[RowBatch]:
         """Fire the timers, fill the free slots, and return the batches to submit, in order."""
-        now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
+        now_s = self._clock.monotonic()
+        now_ms = self._clock.wall_ms()
         if now_s >= self._check_at_s:
             self._check(now_s)
-        for owner in Owner.due(self.owners, now_ms):
-            owner.fire_timers()
+        for owner in owners_with_work(self.owners, now_ms):
+            owner.wakeups.fire()
         self.dispatcher.advance()
         batches: list[RowBatch] = []
-        for owner in Owner.due(self.owners, -math.inf):
+        for owner in owners_with_work(self.owners, -math.inf):
             batches += owner.end_tick()
-        if self._check_at_s == math.inf and any(each.attempts for each in self.owners):
+
+        if self._check_at_s == math.inf and self._has_attempts():
             self._check_at_s = now_s + CHECK_S
-        wake_ms = Owner.first_timer_ms(self.owners)
-        timer_s = now_s + min((wake_ms - now_ms) / 1000, CLOCK_CHECK_S) if wake_ms < math.inf else math.inf
-        self.wake_at_s = min(timer_s, self._check_at_s, self.dispatcher.wake_at_s)
+        self.wake_at_s = min(self._check_at_s, self.dispatcher.wake_at_s)
+        timer_ms = first_timer_ms(self.owners)
+        if timer_ms < math.inf:
+            delay_s = min((timer_ms - now_ms) / 1000, CLOCK_CHECK_S)
+            self.wake_at_s = min(self.wake_at_s, now_s + delay_s)
         return batches
+
+    def _has_attempts(self) -> bool:
+        return any(each.leases.running for each in self.owners)
+
+    # The periodic check
 
     def _check(self, now_s: float) -> None:
         # After this process was paused, the frames that show the instances to be alive are still unread.
@@ -188,50 +226,63 @@ class TaskNode:
         if now_s > self._suspected_at_s + SUSPECTS_S:
             self._suspects = ()
         for owner in self.owners:
-            awaiting, is_stalled = [], False
-            for attempt in list(owner.attempts):
-                if attempt.is_current and attempt.offer:
-                    if now_s >= attempt.heard_at_s + STALLED_S:
-                        is_stalled = True
-                        attempt.offer.unsent.pop(attempt, None)
-                        self.dispatcher.changed_pools.add(attempt.pool)
-                elif attempt.is_current and not (is_on_time and self._is_lost(attempt, now_s)):
-                    self._keep(attempt, now_s)
-                    if now_s >= attempt.recheck_at_s:
-                        attempt.note_recheck(now_s)
-                        awaiting += [attempt.task.id] if attempt.awaited else []
-            if is_stalled != owner.is_stalled:
-                owner.set_stalled(is_stalled)
-            if awaiting:
-                self.context.jobs.append(Recheck(owner, awaiting))
+            self._check_owner(owner, now_s, is_on_time=is_on_time)
         for instance in list(self.dispatcher.instances.values()):
-            self._check_instance(instance, now_s, is_on_time)
-        self._check_at_s = now_s + CHECK_S if self._suspects or any(each.attempts for each in self.owners) else math.inf
+            self._check_instance(instance, now_s, is_on_time=is_on_time)
+        self._check_at_s = now_s + CHECK_S if self._suspects or self._has_attempts() else math.inf
 
-    def _is_lost(self, attempt: OwnerAttempt, now_s: float) -> bool:
+    def _check_owner(self, owner: Owner, now_s: float, *, is_on_time: bool) -> None:
+        awaiting_ids = []
+        is_stalled = False
+        for attempt in list(owner.leases.running):
+            if not attempt.is_current:
+                continue
+            if attempt.offer:  # Its claim is not durable yet.
+                if now_s >= attempt.heard_at_s + STALLED_S:
+                    is_stalled = True
+                    attempt.offer.unsent.pop(attempt, None)  # Let another shard's task have the slot.
+                    self.dispatcher.changed_pools.add(attempt.pool)
+                continue
+            if is_on_time and self._lose_if_gone(owner, attempt, now_s):
+                continue
+            self._keep(owner, attempt, now_s)
+            if now_s >= attempt.recheck_at_s:
+                schedule_recheck(attempt, now_s)
+                if attempt.awaited:
+                    awaiting_ids.append(attempt.task.id)
+        if is_stalled != owner.is_stalled:
+            owner.set_stalled(is_stalled)
+        if awaiting_ids:
+            self.context.jobs.append(Recheck(owner.shard, awaiting_ids))
+
+    def _lose_if_gone(self, owner: Owner, attempt: OwnerAttempt, now_s: float) -> bool:
+        """End an attempt if its instance has lost it, and return whether it has."""
         quiet_s = now_s - attempt.heard_at_s
         is_silent = quiet_s >= LEASE_MARGIN * self._suspect_s
         if quiet_s >= LEASE_MARGIN * self.dispatcher.settings.lease_s:
-            attempt.lose("did not renew its lease", backs_off=True)
+            owner.leases.lose(attempt, "did not renew its lease", backs_off=True)
         elif is_silent and attempt.instance.id in self._suspects:
-            attempt.lose("fell silent, and the masters suspect it")
+            owner.leases.lose(attempt, "fell silent, and the masters suspect it")
         elif is_silent and attempt.entry.has_deadline and attempt.entry.expires_ms <= self._clock.wall_ms():
-            attempt.lose("was silent at the deadline")
-        else:
-            return self._has_restarted(attempt)
-        return True
+            owner.leases.lose(attempt, "was silent at the deadline")
+        elif _has_restarted(attempt):
+            owner.leases.lose(attempt, "restarted")
+        return not attempt.is_current
 
-    def _keep(self, attempt: OwnerAttempt, now_s: float) -> None:
+    def _keep(self, owner: Owner, attempt: OwnerAttempt, now_s: float) -> None:
         if now_s >= attempt.store_at_s:
-            attempt.save()
-        if attempt.instance.wake:
-            if now_s >= max(attempt.heard_at_s, attempt.reclaimed_at_s) + self._suspect_s:
-                attempt.reclaim()
-            if now_s >= attempt.granted_at_s + self.dispatcher.settings.lease_s:
-                attempt.renew_grant()
+            owner.table.save(attempt.home, attempt.row)
+        if not attempt.instance.wake:
+            return
+        # A connected instance that does not mention an attempt may think that another worker owns it.
+        if now_s >= max(attempt.heard_at_s, attempt.reclaimed_at_s) + self._suspect_s:
+            owner.leases.reclaim(attempt)
+        if now_s >= attempt.granted_at_s + self.dispatcher.settings.lease_s:
+            owner.leases.renew_grant(attempt)
 
-    def _check_instance(self, instance: AttachedInstance, now_s: float, is_on_time: bool) -> None:
+    def _check_instance(self, instance: AttachedInstance, now_s: float, *, is_on_time: bool) -> None:
         if instance.wake:
+            # An instance without attempts sends no heartbeats, so its silence alone means nothing.
             since_s = now_s - LEASE_MARGIN * self._suspect_s
             is_overdue = any(not each.offer and each.heard_at_s < since_s for each in _attempts(instance))
             is_silent = instance.heard_at_s < since_s and (is_overdue or instance.id in self._suspects)
@@ -242,6 +293,17 @@ class TaskNode:
         elif instance.address and instance not in self._probed:
             self._probed.add(instance)
             self.context.jobs.append(Probe(instance))
+
+
+def _needs_same_slots(old: TaskDefinition, new: TaskDefinition) -> bool:
+    return old.pool == new.pool and old.resident_memory_mb == new.resident_memory_mb
+
+
+def _has_restarted(attempt: OwnerAttempt) -> bool:
+    """Return whether an attempt was sent to another incarnation of its instance than the one that is connected."""
+    instance = attempt.instance
+    was_sent = attempt.offer is None
+    return was_sent and bool(instance.wake) and attempt.task.attempts[-1].incarnation != instance.incarnation
 
 
 def _attempts(instance: AttachedInstance) -> list[OwnerAttempt]:

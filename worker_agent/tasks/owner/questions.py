@@ -20,16 +20,22 @@ abandoned wait never gets an "answer" event."""
 def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:
     """Open or close the question for an event's signals."""
     signals = event.signal.split()
+    # Either type of event closes the earlier questions for these signals.
     for index in reversed(range(len(task.questions))):
         if not set(signals).isdisjoint(task.questions[index].signals):
             del task.questions[index]
     if event.type == "question" and signals:
         task.questions.add(id=f"{signals[0]}.{now_ms}", signals=signals, prompt=event.text)
-        while sum(each.ByteSize() for each in task.questions) > QUESTIONS_BYTES_MAX:
-            if oldest := next((each for each in task.questions if each.prompt), None):
-                oldest.prompt = ""
-            else:
-                del task.questions[0]
+        _trim(task)
+
+
+def _trim(task: Task) -> None:
+    while sum(each.ByteSize() for each in task.questions) > QUESTIONS_BYTES_MAX:
+        with_prompts = [each for each in task.questions if each.prompt]
+        if with_prompts:
+            with_prompts[0].prompt = ""
+        else:
+            del task.questions[0]
 
 
 def take_answer(task: Task, signal: TaskSignal, approval_id: str) -> None:

@@ -1,35 +1,36 @@
-"""The work that an owner asks of its host, because it needs I/O. jobs.py does it."""
+"""The work that an owner asks of its host, because it needs I/O. jobs.py does it.
+
+A job is dropped with its owner. The next owner finds in the rows what is still to do.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, Letter
-
-if TYPE_CHECKING:
-    from worker_agent.tasks.dispatcher.instances import AttachedInstance
-    from worker_agent.tasks.owner.attempts import OwnerAttempt
-    from worker_agent.tasks.owner.machine import Owner
-    from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.dispatcher.instances import AttachedInstance
+from worker_agent.tasks.owner.store.home import Home, Shard
+from worker_agent.tasks.owner.store.live import OwnerAttempt
 
 
 class CheckChild(NamedTuple):
-    """Validate a child's arguments, and call `OwnerAttempt.on_child_checked`."""
+    """Validate a child's arguments, and call `Children.on_checked`."""
 
     attempt: OwnerAttempt
     number: int
+    """The number of the attempt's request."""
     child: ChildRequest
 
 
 class Watch(NamedTuple):
-    """Deliver a `watch` letter to another owner, and call `OwnerAttempt.on_watched`."""
+    """Deliver a `watch` letter to another owner, and call `Awaits.on_watched`."""
 
     attempt: OwnerAttempt
     letter: Letter
 
 
 class SendLetters(NamedTuple):
-    """Deliver the pages of `letters.next_page` until there is none."""
+    """Deliver the pages of `Outbox.next_page` until there is none."""
 
     home: Home
     key_hash: int
@@ -38,7 +39,7 @@ class SendLetters(NamedTuple):
 class Recheck(NamedTuple):
     """Ask about the tasks that some tasks await. Wake those whose wait is over, and break cycles."""
 
-    owner: Owner
+    shard: Shard
     task_ids: list[str]
 
 

@@ -14,137 +14,307 @@ after that attempt has ended, so it never misses one that was acknowledged.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+from typing import Protocol
+
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, TaskAssignment
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.resident_pb2 import ResidentLease, ResidentRow
-from coordinator.api.v1.task_pb2 import Task
-from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher.load import FAILING
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.admission import DURATION_S_MAX
-from worker_agent.tasks.owner.rows import Home
-from worker_agent.tasks.owner.serial import LiveTask
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.rows import RESIDENT, RestingKey
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
-RESIDENT = f"{JOURNAL_PREFIX}resident/"
 READY_STATES = ("idle", "busy")
 ATTEMPTS_MAX = 3
-BACKOFF_S_MIN, BACKOFF_S_MAX = 30.0, 3_600.0
-"""Between a failed task of a resident and its next one."""
+BACKOFF_S_MIN = 30.0
+BACKOFF_S_MAX = 3_600.0
+"""Bounds of the time between a failed task of a resident and its next one."""
 UNKNOWN_RETRY_S = 60.0
 """How often a timer looks for a resident that the catalog lacks. A rollback may bring it back."""
 QUOTA_RETRY_S = 900.0
 """How long a resident that a quota has stopped stays down, unless a turn needs it. A start can be expensive."""
-_QUEUED = (Phase.WAKING, Phase.READY, Phase.THROTTLED, Phase.STALLED)
+_QUEUED_PHASES = (Phase.WAKING, Phase.READY, Phase.THROTTLED, Phase.STALLED)
+_TIME_DIGITS_MAX = 13
 
 
+class Queues(Protocol):
+    """What residents need of `Placement`, which describes these methods."""
+
+    def add(self, entry: LiveTask, row: TaskRow) -> None: ...
+    def place(self, home: Home, row: TaskRow) -> None: ...
+    def release(self, entry: LiveTask) -> None: ...
+    def move(self, entry: QueueEntry, phase: Phase | None) -> None: ...
+
+
+@dataclass(eq=False)
 class LiveResident:
     """A resident that has a task."""
 
-    def __init__(self, entry: LiveTask) -> None:
-        self.entry = entry
-        self.is_ready = False
-        self.turns: dict[LiveTask, None] = {}
-        """The queued tasks that wait for it, or for a slot on its holder."""
-        self.turn_names: set[str] = set()
-        update_memory(entry)
+    entry: LiveTask
+    is_ready: bool = False
+    turns: dict[LiveTask, None] = field(default_factory=dict)
+    """The queued tasks that wait for it, or for a slot on its holder."""
+    turn_names: set[str] = field(default_factory=set)
+    """The names of the tasks that have needed it since it woke."""
 
 
-def read(home: Home, name: str) -> ResidentRow:
-    """Return a resident's row, which is empty if it has never run."""
-    return ResidentRow.FromString(home.get(RESIDENT + name) or b"")
+class Residents:
+    """The residents of one shard's users."""
 
+    queues: Queues
+    """`Owner` sets it, because queueing a task can wake a resident, whose own task is then queued."""
 
-def _write(home: Home, name: str, row: ResidentRow, wake_ms: int = 0) -> None:
-    """Store a row, and replace its timer."""
-    if row.wake_unix_ms:
-        home.put(f"{TIMER_PREFIX}{row.wake_unix_ms:014d}/r{name}", None)
-    if wake_ms:
-        home.put(f"{TIMER_PREFIX}{wake_ms:014d}/r{name}", b"")
-        home.owner.arm(home, wake_ms)
-    row.wake_unix_ms, home.may_have_residents = wake_ms, True
-    _count_failing(home, name, row)
-    home.put(RESIDENT + name, row.SerializeToString())
+    def __init__(
+        self, context: OwnerContext, *, homes: Homes, table: TaskTable, timers: Timers, sequences: Sequences
+    ) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._homes = homes
+        self._table = table
+        self._timers = timers
+        self._sequences = sequences
+        self.by_home: dict[Home, dict[str, LiveResident]] = {}
+        """By home and name, those that have a task. A home without any is left out."""
 
+    def find(self, home: Home, name: str) -> LiveResident | None:
+        """Return a resident if it has a task."""
+        return self.by_home.get(home, {}).get(name)
 
-def _count_failing(home: Home, name: str, row: ResidentRow) -> None:
-    """Keep a failing resident in its home's totals, so that its alert needs no task and outlasts a failover."""
-    definition = home.owner.context.catalog.tasks.get(name)
-    key = f"{definition.pool} 0 {FAILING} {name}" if row.failures and definition and not home.is_suspended else ""
-    for each, sign in ((row.counted_as, -1), (key, 1)):
-        if each:
-            home.owner.count(home, TaskRow(counted_as=each), sign)
-    row.counted_as = key
+    def register(self, entry: LiveTask) -> None:
+        """Take note of a resident's new or loaded task."""
+        self.by_home.setdefault(entry.home, {})[entry.name] = LiveResident(entry)
+        self.update_memory(entry)
 
+    def forget(self, home: Home) -> None:
+        """Drop what memory holds of a home's residents."""
+        self.by_home.pop(home, None)
 
-def declared_memory_mb(home: Home, name: str) -> int:
-    """Return a resident's memory limit, or 0 if the catalog has no such resident."""
-    tasks = home.owner.context.catalog.tasks
-    return tasks[name].resident_memory_mb if name in tasks else 0
+    def declared_memory_mb(self, name: str) -> int:
+        """Return a resident's memory limit, or 0 if the catalog has no such resident."""
+        definitions = self._context.catalog.tasks
+        return definitions[name].resident_memory_mb if name in definitions else 0
 
+    def update_memory(self, entry: LiveTask) -> None:
+        """Apply the catalog's memory limit to a resident's next start. The old limit may fit on no instance."""
+        entry.memory_mb = self.declared_memory_mb(entry.name) or entry.memory_mb
 
-def update_memory(entry: LiveTask) -> None:
-    """Apply the catalog's memory limit to a resident's next start. The old limit may fit on no instance."""
-    entry.memory_mb = declared_memory_mb(entry.home, entry.name) or entry.memory_mb
+    # Rows
 
+    def _write(self, home: Home, name: str, row: ResidentRow, *, wake_ms: int = 0) -> None:
+        """Store a row, and replace its timer. Without `wake_ms` it has none."""
+        if row.wake_unix_ms:
+            self._timers.delete(home, TimerKey(row.wake_unix_ms, TimerKind.RESIDENT, name))
+        if wake_ms:
+            self._timers.put(home, TimerKey(wake_ms, TimerKind.RESIDENT, name))
+        row.wake_unix_ms = wake_ms
+        home.may_have_residents = True
+        self._count_failing(home, name, row)
+        home.put(RESIDENT + name, row.SerializeToString())
 
-# Starting and ending
+    def _count_failing(self, home: Home, name: str, row: ResidentRow) -> None:
+        """Keep a failing resident in its home's totals, so that its alert needs no task and outlasts a failover."""
+        if row.counted_as:
+            self._homes.count(home, row.counted_as, size_bytes=0, sign=-1)
+            row.counted_as = ""
+        definition = self._context.catalog.tasks.get(name)
+        if row.failures and definition and not home.is_suspended:
+            row.counted_as = RestingKey(pool=definition.pool, priority=0, kind=FAILING, stage=name).encode()
+            self._homes.count(home, row.counted_as, size_bytes=0, sign=1)
 
+    # Starting
 
-def wake(home: Home, name: str) -> None:
-    """Give a resident a task, unless it has one."""
-    if name in home.residents:
-        return
-    owner, row, now_ms = home.owner, read(home, name), home.owner.clock.wall_ms()
-    if not (memory_mb := declared_memory_mb(home, name)):
-        _write(home, name, row, now_ms + round(1000 * UNKNOWN_RETRY_S))
-        return
-    submission = task_pb2.TaskSubmission(name=name, user=home.user, idempotency_key=f"wake/{owner.next_sequence()}")
-    row.task_id, row.is_restarting = model.new_task_id(submission, owner.context.grants.keys().task_id_key), False
-    _write(home, name, row)
-    task = Task(
-        id=row.task_id,
-        name=name,
-        user=home.user,
-        pool=owner.context.catalog.tasks[name].pool,
-        priority=model.DEFAULT_PRIORITY,
-        state=lifecycle.WAITING,
-        arguments="{}",
-        attempts_max=ATTEMPTS_MAX,
-        timeout_s=DURATION_S_MAX,
-        submitted_unix_ms=now_ms,
-        run_unix_ms=now_ms,
-        due_unix_ms=now_ms,
-        expires_unix_ms=model.NEVER_MS,
-        resident_memory_mb=memory_mb,
-    )
-    owner.add_resident(home, task)
+    def wake(self, home: Home, name: str) -> None:
+        """Give a resident a task, unless it has one."""
+        if self.find(home, name):
+            return
+        row = _read(home, name)
+        now_ms = self._clock.wall_ms()
+        if not self.declared_memory_mb(name):
+            self._write(home, name, row, wake_ms=now_ms + round(1000 * UNKNOWN_RETRY_S))
+            return
+        task = self._new_task(home, name, now_ms)
+        row.task_id = task.id
+        row.is_restarting = False
+        self._write(home, name, row)
+        entry = LiveTask(task, home, self._table.source)
+        self.register(entry)
+        self.queues.add(entry, TaskRow(task=task))
 
+    def _new_task(self, home: Home, name: str, now_ms: int) -> Task:
+        definition = self._context.catalog.tasks[name]
+        submission = TaskSubmission(name=name, user=home.user, idempotency_key=f"wake/{self._sequences.next()}")
+        return Task(
+            id=self._context.new_task_id(submission),
+            sequence=self._sequences.next(now_ms),
+            name=name,
+            user=home.user,
+            pool=definition.pool,
+            priority=model.DEFAULT_PRIORITY,
+            state=lifecycle.WAITING,
+            arguments="{}",
+            attempts_max=ATTEMPTS_MAX,
+            timeout_s=DURATION_S_MAX,
+            submitted_unix_ms=now_ms,
+            run_unix_ms=now_ms,
+            due_unix_ms=now_ms,
+            expires_unix_ms=model.NEVER_MS,
+            resident_memory_mb=definition.resident_memory_mb,
+        )
 
-def restart(home: Home, name: str) -> None:
-    """Put a running resident to sleep and wake it again. Start any other at once, even if it is backing off."""
-    if (resident := home.residents.get(name)) is None:
-        wake(home, name)
-    elif attempt := resident.entry.attempt:
-        (row := read(home, name)).is_restarting = True
-        _write(home, name, row)
-        attempt.notify(AttemptNotice(must_leave=True))
-    elif resident.entry.phase is Phase.DELAYED:
-        (waiting := home.owner.row_of(resident.entry)).task.due_unix_ms = home.owner.clock.wall_ms()
-        home.owner.place(home, waiting)
+    def restart(self, home: Home, name: str) -> None:
+        """Put a running resident to sleep and wake it again. Start any other at once, even if it is backing off."""
+        resident = self.find(home, name)
+        if resident is None:
+            self.wake(home, name)
+        elif resident.entry.attempt:
+            row = _read(home, name)
+            row.is_restarting = True
+            self._write(home, name, row)
+            resident.entry.attempt.notify(AttemptNotice(must_leave=True))
+        elif resident.entry.phase is Phase.DELAYED:
+            task_row = self._table.row_of(resident.entry)
+            task_row.task.due_unix_ms = self._clock.wall_ms()
+            self.queues.place(home, task_row)
 
+    def complete_assignment(self, entry: LiveTask, assignment: TaskAssignment) -> None:
+        """Add what an instance needs to run a resident, or one of its turns."""
+        if entry.is_resident:
+            row = _read(entry.home, entry.name)
+            assignment.resident_memory_mb = entry.memory_mb
+            assignment.is_released = row.is_released
+            row.is_restarting = False  # This start is the restart.
+            self._write(entry.home, entry.name, row)
+        elif entry.instance_id:
+            resident = self._resident_of(entry)
+            if resident and resident.entry.attempt:
+                assignment.resident_attempt_id = resident.entry.attempt.id
 
-def on_attempt_end(entry: LiveTask, task: Task, result: AttemptResult) -> None:
-    """End a lease."""
-    row, attempt = read(entry.home, entry.name), task.attempts[-1]
-    row.is_released = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
-    row.tokens += attempt.tokens
-    row.cost_usd += attempt.cost_usd
-    _write(entry.home, entry.name, row)
-    on_report(entry)
+    # Running
+
+    def on_report(self, entry: LiveTask) -> None:
+        """Route a resident's turns again if it has become ready, or is no longer."""
+        resident = self.by_home[entry.home][entry.name]
+        turns = [each for each in resident.turns if each.phase in _QUEUED_PHASES]
+        resident.turns = dict.fromkeys(turns)
+        is_ready = entry.attempt is not None and entry.attempt.report.resident.state in READY_STATES
+        if is_ready != resident.is_ready:
+            resident.is_ready = is_ready
+            for turn in turns:
+                self.queues.release(turn)
+
+    def accept_checkpoint(self, home: Home, lease: ResidentLease) -> bool:
+        """Return whether a lease is current. A checkpoint also shows that its program works."""
+        entry = self._table.entries.get(lease.task_id)
+        if entry is None or entry.home is not home or not entry.is_resident:
+            return False
+        if entry.attempt is None or entry.attempt.number != lease.attempt:
+            return False
+        lifecycle.note_progress(entry.attempt.task)
+        row = _read(home, entry.name)
+        if row.failures:
+            row.failures = 0
+            row.error = ""
+            self._write(home, entry.name, row)
+        return True
+
+    # Ending
+
+    def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> None:
+        """End a lease."""
+        row = _read(entry.home, entry.name)
+        row.is_released = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        row.tokens += task.attempts[-1].tokens
+        row.cost_usd += task.attempts[-1].cost_usd
+        self._write(entry.home, entry.name, row)
+        self.on_report(entry)
+
+    def on_task_end(self, home: Home, task: Task) -> None:
+        """Set a resident's timer. The turns that wait for it wake it again, unless it has failed."""
+        resident = self.by_home[home].pop(task.name)
+        if not self.by_home[home]:
+            del self.by_home[home]
+        row = _read(home, task.name)
+        now_ms = self._clock.wall_ms()
+        has_failed = task.state == lifecycle.FAILED
+        if has_failed:
+            row.failures += 1
+            row.error = task.error
+            row.failed_version = task.attempts[-1].app_version
+        else:
+            row.failures = 0
+            row.error = ""
+        self._write(home, task.name, row, wake_ms=_next_wake_ms(task, row, now_ms))
+
+        for turn in [each for each in resident.turns if each.phase is Phase.WAKING]:
+            if has_failed:
+                turn_row = self._table.row_of(turn)
+                lifecycle.finish(turn_row, lifecycle.FAILED, now_ms, error=_describe_failure(task.name, row, now_ms))
+                self.queues.place(home, turn_row)
+            else:
+                self.queues.release(turn)
+
+    # Turns
+
+    def check_wait(self, home: Home, result: AttemptResult, version: str) -> AttemptResult:
+        """Return the result of an attempt that needs a resident. It fails if that is backing off on app `version`."""
+        name = result.resident
+        if not self.declared_memory_mb(name) or not home.user:  # This worker's catalog is behind.
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=result.error, retry_after_s=1)
+        row = _read(home, name)
+        if row.failures and row.wake_unix_ms and row.failed_version == version:
+            error = _describe_failure(name, row, self._clock.wall_ms())
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=error)
+        return result
+
+    def route(self, entry: LiveTask) -> None:
+        """Queue a task for its resident's holder, or park it until there is one. Any other task may run anywhere."""
+        self.queues.move(entry, Phase.WAKING)  # Its lane is about to change.
+        entry.instance_id = ""
+        if entry.resident and self.declared_memory_mb(entry.resident):
+            self.wake(entry.home, entry.resident)
+        resident = self._resident_of(entry)
+        if resident:
+            resident.turns[entry] = None
+            resident.turn_names.add(entry.name)
+            if self._is_stopped_by_quota(resident):
+                self.restart(entry.home, resident.entry.name)  # The budget may have been raised.
+            lease = resident.entry.attempt
+            if not (resident.is_ready and lease):
+                return  # `on_report` releases it again.
+            entry.instance_id = lease.instance.id
+        self._context.dispatcher.pool(entry.pool).release(entry)
+
+    def forget_turn(self, entry: LiveTask) -> None:
+        """Stop routing a task that leaves memory."""
+        for resident in self.by_home[entry.home].values():
+            resident.turns.pop(entry, None)
+
+    def _resident_of(self, entry: LiveTask) -> LiveResident | None:
+        """Return the resident that a task has asked for, or else a ready one that tasks of its name have needed."""
+        if entry.resident:
+            return self.find(entry.home, entry.resident)
+        for resident in self.by_home.get(entry.home, {}).values():
+            if resident.is_ready and entry.name in resident.turn_names:
+                return resident
+        return None
+
+    def _is_stopped_by_quota(self, resident: LiveResident) -> bool:
+        entry = resident.entry
+        is_backing_off = entry.phase is Phase.DELAYED and entry.has_run
+        return is_backing_off and self._table.row_of(entry).task.attempts[-1].is_over_quota
 
 
 def adjust_retry(task: Task, last_state: str) -> None:
@@ -155,102 +325,23 @@ def adjust_retry(task: Task, last_state: str) -> None:
         task.due_unix_ms += round(1000 * QUOTA_RETRY_S)
 
 
-def on_task_end(home: Home, task: Task) -> None:
-    """Set a resident's timer. The turns that wait for it wake it again, unless it has failed."""
-    row, owner, now_ms = read(home, task.name), home.owner, home.owner.clock.wall_ms()
-    turns, wake_ms = home.residents.pop(task.name).turns, 0
+def _read(home: Home, name: str) -> ResidentRow:
+    """Return a resident's row, which is empty if it has never run."""
+    return ResidentRow.FromString(home.get(RESIDENT + name) or b"")
+
+
+def _next_wake_ms(task: Task, row: ResidentRow, now_ms: int) -> int:
+    """Return when to wake a resident whose task has ended, or 0 to wait for a turn."""
     if task.state == lifecycle.FAILED:
-        row.failures, row.error, row.failed_version = row.failures + 1, task.error, task.attempts[-1].app_version
-        wake_ms = now_ms + round(1000 * backoff_s(row.failures, BACKOFF_S_MIN, BACKOFF_S_MAX))
-    else:
-        row.failures, row.error = 0, ""
-    if task.state == lifecycle.SUCCEEDED:
-        asked_ms = int(task.result) if task.result.isdecimal() and len(task.result) < 14 else 0
-        wake_ms = now_ms if row.is_restarting else asked_ms
-    _write(home, task.name, row, wake_ms)
-    for entry in [each for each in turns if each.phase is Phase.WAKING]:
-        if task.state == lifecycle.FAILED:
-            lifecycle.finish(turn := owner.row_of(entry), lifecycle.FAILED, now_ms, _failure(task.name, row, now_ms))
-            owner.place(home, turn)
-        else:
-            owner.release(entry)
+        return now_ms + round(1000 * backoff_s(row.failures, BACKOFF_S_MIN, BACKOFF_S_MAX))
+    if task.state != lifecycle.SUCCEEDED:
+        return 0
+    if row.is_restarting:
+        return now_ms
+    is_time = task.result.isdecimal() and len(task.result) <= _TIME_DIGITS_MAX  # An instance can send anything.
+    return int(task.result) if is_time else 0
 
 
-def _failure(name: str, row: ResidentRow, now_ms: int) -> str:
+def _describe_failure(name: str, row: ResidentRow, now_ms: int) -> str:
     delay_s = max(0, row.wake_unix_ms - now_ms) / 1000
     return f"resident {name} cannot run; it is tried again in {delay_s:.0f} s, or by `residents restart`: {row.error}"
-
-
-def accept_checkpoint(home: Home, lease: ResidentLease) -> bool:
-    """Return whether a lease is current. A checkpoint also shows that its program works."""
-    entry = home.owner.entries.get(lease.task_id)
-    attempt = entry.attempt if entry and entry.home is home and entry.memory_mb else None
-    if attempt is None or attempt.number != lease.attempt:
-        return False
-    lifecycle.note_progress(attempt.task)
-    if (row := read(home, attempt.task.name)).failures:
-        row.failures, row.error = 0, ""
-        _write(home, attempt.task.name, row)
-    return True
-
-
-# Turns
-
-
-def check_wait(home: Home, result: AttemptResult, version: str) -> AttemptResult:
-    """Return the result of an attempt that needs a resident. It fails if that is backing off, on this app `version`."""
-    if not declared_memory_mb(home, name := result.resident) or not home.user:  # This worker's catalog is behind.
-        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=result.error, retry_after_s=1)
-    row = read(home, name)
-    if row.failures and row.wake_unix_ms and row.failed_version == version:
-        error = _failure(name, row, home.owner.clock.wall_ms())
-        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=error)
-    return result
-
-
-def route(entry: LiveTask) -> None:
-    """Queue a task for its resident's holder, or park it until there is one. Any other task may run anywhere."""
-    home, owner = entry.home, entry.home.owner
-    owner.move(entry, Phase.WAKING)  # Its lane is about to change.
-    entry.instance_id = ""
-    if entry.resident and declared_memory_mb(home, entry.resident):
-        wake(home, entry.resident)
-    if resident := _resident_of(entry):
-        resident.turns[entry] = None
-        resident.turn_names.add(entry.name)
-        is_backing_off = resident.entry.phase is Phase.DELAYED and resident.entry.has_run
-        if is_backing_off and owner.row_of(resident.entry).task.attempts[-1].is_over_quota:
-            restart(home, resident.entry.name)  # The budget may have been raised.
-        if not (resident.is_ready and resident.entry.attempt):
-            return
-        entry.instance_id = resident.entry.attempt.instance.id
-    owner.dispatcher.pool(entry.pool).release(entry)
-
-
-def _resident_of(entry: LiveTask) -> LiveResident | None:
-    if entry.resident:
-        return entry.home.residents.get(entry.resident)
-    ready = (each for each in entry.home.residents.values() if each.is_ready)
-    return next((each for each in ready if entry.name in each.turn_names), None)
-
-
-def on_report(entry: LiveTask) -> None:
-    """Route a resident's turns again if it has become ready, or is no longer."""
-    resident = entry.home.residents[entry.name]
-    turns = [each for each in resident.turns if each.phase in _QUEUED]
-    resident.turns = dict.fromkeys(turns)
-    if resident.is_ready != bool(entry.attempt and entry.attempt.report.resident.state in READY_STATES):
-        resident.is_ready = not resident.is_ready
-        for turn in turns:
-            entry.home.owner.release(turn)
-
-
-def complete_assignment(entry: LiveTask, assignment: TaskAssignment) -> None:
-    """Add what an instance needs to run a resident, or one of its turns."""
-    if entry.memory_mb:
-        row = read(entry.home, entry.name)
-        assignment.resident_memory_mb, assignment.is_released = entry.memory_mb, row.is_released
-        row.is_restarting = False
-        _write(entry.home, entry.name, row)
-    elif entry.instance_id and (resident := _resident_of(entry)) and resident.entry.attempt:
-        assignment.resident_attempt_id = resident.entry.attempt.id

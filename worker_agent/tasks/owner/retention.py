@@ -9,163 +9,196 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import dataclass, field
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
-from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS, REDRIVABLE_STATES
-from worker_agent.data.state.limits import journal_bytes
-from worker_agent.tasks.owner.rows import INDEX, LOG, PAGE_ROWS, RELATIVES, TASK, Home, index_key, log_prefix, token_of
+from coordinator.api.v1.task_pb2 import TASK_STATE_UNSPECIFIED
+from coordinator.features.tasks.model import FINAL_STATES, REDRIVABLE_STATES
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.store import indexes, relatives, sequences
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.indexes import Index, IndexEntry, Indexes, Retained
+from worker_agent.tasks.owner.store.relatives import Relation, Relative
+from worker_agent.tasks.owner.store.rows import LOG, PAGE_ROWS, index_key, log_prefix
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
-if TYPE_CHECKING:
-    from worker_agent.tasks.owner.machine import Owner
-
-KINDS = ("done", "expired", "failed")
-"""The indexes of finished tasks. Dead letters ("failed") are never deleted early to meet the budget."""
+SWEPT_INDEXES = (Index.DONE, Index.EXPIRED, Index.FAILED)
 TRIMMED_SHARE = 0.9
 """A shard that is over its budget shrinks to this share of it."""
 YOUNG_LEASES = 3
 """No task is deleted early within this many leases of its end, so that its caller can fetch the result."""
-SETTLED_STATES = {0} | (FINAL_STATES - REDRIVABLE_STATES)
-"""A task in one of these states does not run again. 0 stands for one that does not exist."""
+MISSING = TASK_STATE_UNSPECIFIED
+"""The state in the status of a task that does not exist."""
+SETTLED_STATES = {MISSING} | (FINAL_STATES - REDRIVABLE_STATES)
+"""A task in one of these states does not run again."""
 
 
-class ExpiredTasks(NamedTuple):
+@dataclass
+class ExpiredTasks:
     """Tasks of one home that are due for deletion."""
 
-    task_ids: list[str]
-    relatives: set[str]
+    task_ids: list[str] = field(default_factory=list)
+    relatives: set[str] = field(default_factory=set)
     """The tasks whose states decide whether they are needed."""
-    size_bytes: int
-    after: str
+    size_bytes: int = 0
+    after: str = ""
     """Where the next page starts; empty at the end."""
 
 
-def ttl_ms(home: Home, kind: str) -> int:
-    """Return how long the tasks in an index are kept."""
-    settings = home.owner.settings
-    return round(1000 * (settings.dead_letter_ttl_s if kind == "failed" else settings.result_ttl_s))
+class Retention:
+    """Deletes the finished tasks of one shard."""
 
+    def __init__(
+        self, context: OwnerContext, *, homes: Homes, table: TaskTable, indexes: Indexes, timers: Timers
+    ) -> None:
+        self._clock = context.clock
+        self._settings = context.settings
+        self._homes = homes
+        self._table = table
+        self._indexes = indexes
+        self._timers = timers
 
-def add_to_index(home: Home, row: TaskRow, size_bytes: int) -> None:
-    """Add a task that has left memory to its index. A finished task's entry has its retention start and its size."""
-    is_finished = row.task.state in FINAL_STATES
-    since_ms = NEVER_MS if row.task.next_task_id else row.task.finished_unix_ms
-    home.put(index_key(row), b"%d %d" % (since_ms, size_bytes) if is_finished else b"")
-    if home.newest_sequence is not None:
-        home.newest_sequence = max(home.newest_sequence, row.task.sequence)
-    if is_finished:
-        home.sweep_ms = min(home.sweep_ms, since_ms + ttl_ms(home, row.index))
-        set_stored_bytes(home, home.stored_bytes + size_bytes)
-        if home.owner.stored_bytes > home.owner.settings.history_bytes_max:
-            home.owner.on_over_budget()
+    # Choosing
 
+    @property
+    def is_over_budget(self) -> bool:
+        """Whether the shard's tasks are estimated to exceed tasks.history_bytes_max."""
+        return self._homes.stored_bytes > self._settings.history_bytes_max
 
-def set_stored_bytes(home: Home, size_bytes: int) -> None:
-    """Replace the estimate of a home's size."""
-    home.owner.stored_bytes += size_bytes - home.stored_bytes
-    home.stored_bytes = size_bytes
-
-
-def measure(home: Home) -> None:
-    """Correct the estimate of a home's size from its applied rows."""
-    set_stored_bytes(home, home.read(lambda reader: journal_bytes(reader, home.name)))
-
-
-def excess_bytes(owner: Owner) -> dict[Home, int]:
-    """Return how many bytes each home must free to meet the shard's budget. The largest are cut to an equal size."""
-    total = round(TRIMMED_SHARE * owner.settings.history_bytes_max)
-    if owner.stored_bytes <= owner.settings.history_bytes_max:
+    def excess_bytes(self) -> dict[Home, int]:
+        """Return how many bytes each home must free to meet the shard's budget. The largest are cut to one size."""
+        if not self.is_over_budget:
+            return {}
+        left_bytes = round(TRIMMED_SHARE * self._settings.history_bytes_max)
+        homes = sorted(self._homes.by_name.values(), key=lambda home: home.stored_bytes)
+        for position, home in enumerate(homes):
+            share_bytes = left_bytes // (len(homes) - position)
+            if home.stored_bytes > share_bytes:
+                return {each: each.stored_bytes - share_bytes for each in homes[position:]}
+            left_bytes -= home.stored_bytes
         return {}
-    homes = sorted(owner.homes.values(), key=lambda home: home.stored_bytes)
-    for index, home in enumerate(homes):
-        if home.stored_bytes > (share := total // (len(homes) - index)):
-            return {each: each.stored_bytes - share for each in homes[index:]}
-        total -= home.stored_bytes
-    return {}
 
+    def select(self, home: Home, index: Index, *, after: str, excess_bytes: int) -> ExpiredTasks:
+        """Return the next tasks of an index that are too old, and further ones until they add up to `excess_bytes`.
 
-def select(home: Home, kind: str, after: str, excess: int) -> ExpiredTasks:
-    """Return the next tasks of an index that are too old, and further ones until they add up to `excess` bytes.
+        Lowers `home.sweep_ms` to the time at which any other task that it sees is due.
+        """
+        now_ms = self._clock.wall_ms()
+        ttl_ms = self._indexes.ttl_ms(index)
+        young_ms = min(ttl_ms, round(1000 * YOUNG_LEASES * self._settings.lease_s))
+        expired = ExpiredTasks()
+        page = home.scan(indexes.prefix_of(index), after)
+        for stored in page:
+            entry = IndexEntry.parse(home, stored.key)
+            retained = Retained.parse(stored.value)
+            # Dead letters are never deleted early: an operator has yet to see them.
+            is_trimming = expired.size_bytes < excess_bytes and index is not Index.FAILED
+            keep_ms = young_ms if is_trimming else ttl_ms
+            submitted_ms = entry.sequence // sequences.PER_MS
+            if submitted_ms + keep_ms > now_ms:  # All later ones are younger still.
+                home.sweep_ms = min(home.sweep_ms, submitted_ms + ttl_ms)
+                return expired
+            if retained.since_ms + keep_ms > now_ms:
+                home.sweep_ms = min(home.sweep_ms, retained.since_ms + ttl_ms)
+                continue
+            row = self._table.row(home, entry.task_id)
+            if row:
+                expired.task_ids.append(entry.task_id)
+                expired.relatives.update(self._deciding_ids(home, row))
+                expired.size_bytes += retained.size_bytes
+        if len(page) == PAGE_ROWS:
+            expired.after = page[-1].key
+        return expired
 
-    Lowers `home.sweep_ms` to the time at which any other task that it sees is due.
-    """
-    owner, now_ms, keep_ms = home.owner, home.owner.clock.wall_ms(), ttl_ms(home, kind)
-    young_ms = min(keep_ms, round(1000 * YOUNG_LEASES * owner.settings.lease_s))
-    task_ids, relatives, freed_bytes = list[str](), set[str](), 0
-    rows = home.scan(f"{INDEX}{kind}/", after)
-    for key, value in rows:
-        since_ms, size_bytes = map(int, value.split())
-        _, sequence, token = key.rsplit("/", 2)
-        age_ms = young_ms if freed_bytes < excess and kind != "failed" else keep_ms
-        if (submitted_ms := int(sequence, 16) // 1000) + age_ms > now_ms:  # All later ones are younger still.
-            home.sweep_ms = min(home.sweep_ms, submitted_ms + keep_ms)
-            return ExpiredTasks(task_ids, relatives, freed_bytes, "")
-        if since_ms + age_ms > now_ms:
-            home.sweep_ms = min(home.sweep_ms, since_ms + keep_ms)
-        elif row := owner.row(home, f"{home.hash:016x}-{token}"):
-            task_ids.append(row.task.id)
-            relatives.update(each for stage in _stages(home, row) for each, _ in _relatives(home, stage))
-            relatives.update(filter(None, [row.task.caller_id]))
-            freed_bytes += size_bytes
-    return ExpiredTasks(task_ids, relatives, freed_bytes, rows[-1][0] if len(rows) == PAGE_ROWS else "")
+    def _deciding_ids(self, home: Home, row: TaskRow) -> list[str]:
+        ids = [row.task.caller_id] if row.task.caller_id else []
+        for stage in self._table.stages_until(home, row):
+            ids += [each.id for each in relatives.read_page(home, stage)]
+        return ids
 
+    # Deleting
 
-def delete_unneeded(home: Home, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
-    """Delete those of some selected tasks that nobody needs. A relative without a status may need its task."""
-    owner, now_ms = home.owner, home.owner.clock.wall_ms()
-    for task_id in task_ids:
-        if (row := owner.row(home, task_id)) is None or row.task.state not in FINAL_STATES:
-            continue
-        caller = statuses.get(row.task.caller_id)
-        is_needed = bool(row.task.caller_id) and (caller is None or caller.state not in SETTLED_STATES)
-        has_more = False
-        for stage in _stages(home, row):
-            has_more |= len(relatives := _relatives(home, stage)) == PAGE_ROWS
-            is_needed |= stage.HasField("told_until")
-            for relative_id, kind in relatives if not is_needed else ():
-                status = statuses.get(relative_id)
-                if status and (not status.state or (kind != b"taken" and status.state in FINAL_STATES)):
-                    home.put(log_prefix(stage) + RELATIVES + relative_id, None)
-                else:
+    def delete_unneeded(self, home: Home, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
+        """Delete those of some selected tasks that nobody needs. A relative without a status may need its task."""
+        for task_id in task_ids:
+            row = self._table.row(home, task_id)
+            if row and row.task.state in FINAL_STATES:  # It may have been dropped or redriven since `select`.
+                self._delete_if_unneeded(home, row, statuses)
+                home.cut()
+
+    def _delete_if_unneeded(self, home: Home, row: TaskRow, statuses: Mapping[str, TaskStatus]) -> None:
+        is_needed = _may_run_again(row.task.caller_id, statuses)
+        has_more_relatives = False
+        for stage in self._table.stages_until(home, row):
+            page = relatives.read_page(home, stage)
+            has_more_relatives |= len(page) == PAGE_ROWS
+            is_needed |= stage.HasField("told_until")  # Its end has not reached all its relatives yet.
+            if is_needed:
+                continue
+            for relative in page:
+                if _needs_task(relative, statuses.get(relative.id)):
                     is_needed = True
-        if is_needed and row.index != "failed":
-            # Check again when it has been overdue for twice as long, and at least once per retention period.
-            keep_ms, finished_ms = ttl_ms(home, row.index), row.task.finished_unix_ms
-            due_ms = max(finished_ms + keep_ms, now_ms + min(keep_ms, now_ms - finished_ms - keep_ms))
-            home.put(index_key(row), b"%d %d" % (due_ms - keep_ms, row.ByteSize() + row.log_bytes))
-            home.sweep_ms = min(home.sweep_ms, due_ms)
-        elif has_more and not is_needed:
+                else:  # Forget it, so that the next sweep gets to the following page.
+                    relatives.remove(home, stage, relative.id)
+
+        if is_needed and row.index != Index.FAILED:  # A dead letter's time to live is final.
+            self._postpone(home, row)
+        elif has_more_relatives and not is_needed:
             home.sweep_ms = 0
         else:
-            delete(home, row)
-        home.cut()
+            self.delete(home, row)
+
+    def _postpone(self, home: Home, row: TaskRow) -> None:
+        """Check a task again when it has been overdue for twice as long, and at least once per retention period."""
+        now_ms = self._clock.wall_ms()
+        ttl_ms = self._indexes.ttl_ms(row.index)
+        first_due_ms = row.task.finished_unix_ms + ttl_ms
+        overdue_ms = now_ms - first_due_ms
+        due_ms = max(first_due_ms, now_ms + min(ttl_ms, overdue_ms))
+        retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=row.ByteSize() + row.log_bytes)
+        home.put(index_key(row), retained.encode())
+        home.sweep_ms = min(home.sweep_ms, due_ms)
+
+    def delete(self, home: Home, row: TaskRow) -> None:
+        """Delete a finished task, and the earlier stages of a pipeline item."""
+        for stage in self._table.stages_until(home, row):
+            self._timers.set_for_task(home, stage, math.inf)
+            self._table.delete(home, stage)
+            if stage.log_bytes or stage.has_relatives:
+                self.delete_log_page(home, log_prefix(stage).removeprefix(LOG))
+
+    def delete_log_page(self, home: Home, name: str) -> int:
+        """Delete a page of the rows under `log/NAME`, and leave a timer for the rest. Return how many."""
+        keys = home.keys(LOG + name)
+        for key in keys:
+            home.put(key, None)
+        timer = TimerKey(0, TimerKind.LOG_DELETION, name)
+        if len(keys) == PAGE_ROWS:
+            self._timers.put(home, timer)
+        elif home.get(timer.encode()) is not None:
+            self._timers.delete(home, timer)
+        return len(keys)
 
 
-def delete(home: Home, row: TaskRow) -> None:
-    """Delete a finished task, and the earlier stages of a pipeline item."""
-    for stage in _stages(home, row):
-        home.owner.uncount(home, stage)
-        home.owner.discard(home, stage)
-        home.put(TASK + token_of(stage.task.id), None)
-        home.put(index_key(stage), None)
-        if stage.log_bytes or stage.has_relatives:
-            delete_rows(home, log_prefix(stage).removeprefix(LOG))
+def _may_run_again(caller_id: str, statuses: Mapping[str, TaskStatus]) -> bool:
+    """Return whether a task's caller, if it has one, may still ask for its result."""
+    if not caller_id:
+        return False
+    return caller_id not in statuses or statuses[caller_id].state not in SETTLED_STATES
 
 
-def delete_rows(home: Home, name: str) -> int:
-    """Delete a page of the other rows of a deleted task, and leave a timer for the rest. Return how many."""
-    keys, timer = home.keys(LOG + name), f"{TIMER_PREFIX}{0:014d}/d{name}"
-    for key in keys:
-        home.put(key, None)
-    if len(keys) == PAGE_ROWS:
-        home.put(timer, b"")
-        home.owner.arm(home, 0)
-    elif home.get(timer) is not None:
-        home.put(timer, None)
-    return len(keys)
+def _needs_task(relative: Relative, status: TaskStatus | None) -> bool:
+    """Return whether a relative still needs the finished task that lists it."""
+    if status is None:
+        return True
+    if status.state == MISSING:
+        return False
+    # A taken message shows its taker's result. A child that runs can still be cancelled through its parent.
+    return relative.relation is Relation.TAKEN or status.state not in FINAL_STATES
 
 
 async def released_holders(
@@ -173,27 +206,9 @@ async def released_holders(
 ) -> list[int]:
     """Return the indexes of the `holders` that no longer need their blob. One whose owner is silent is left out."""
     found = await statuses(holder.task_id for holder in holders)
-    return [
-        index
-        for index, holder in enumerate(holders)
-        if (status := found.get(holder.task_id)) and status.state in (SETTLED_STATES if holder.is_temporary else {0})
-    ]
-
-
-def is_unused(home: Home) -> bool:
-    """Return whether a home that has just been measured can leave memory."""
-    is_busy = home.is_writing or home.followers or home.visits or home.destinations or home.generation.is_erasing
-    # Check the rows too: the size is only an estimate, and a home that has left memory is never swept.
-    return not (is_busy or home.stored_bytes or home.timer_ms < math.inf or home.keys(JOURNAL_PREFIX, 1))
-
-
-def _stages(home: Home, row: TaskRow) -> list[TaskRow]:
-    stages = [row]
-    while stages[-1].task.pipeline.stage and (earlier := home.owner.row(home, stages[-1].task.parent_id)):
-        stages.append(earlier)
-    return stages
-
-
-def _relatives(home: Home, row: TaskRow) -> list[tuple[str, bytes]]:
-    prefix = log_prefix(row) + RELATIVES
-    return [(key.removeprefix(prefix), kind) for key, kind in home.scan(prefix)] if row.has_relatives else []
+    released = []
+    for position, holder in enumerate(holders):
+        releasing_states = SETTLED_STATES if holder.is_temporary else {MISSING}
+        if holder.task_id in found and found[holder.task_id].state in releasing_states:
+            released.append(position)
+    return released

@@ -1,4 +1,4 @@
-"""Carry out the decisions of coordinator/features/schedules/status.py.
+"""Store schedules and their timers. Pure. scheduler.py evaluates them.
 
 A schedule has two rows: its definition, which a turn replaces without reading it, and its status. Whoever writes one
 also adds a timer row, and so does the end of a run. The owner then *visits* the schedule. A visit ends with one write,
@@ -8,227 +8,197 @@ so each time has at most one run, and runs never overlap.
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
-from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus, ScheduleTiming
-from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
-from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
+from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model.errors import Overloaded, RefusalReason, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.features.schedules import status as decide
-from coordinator.features.schedules.loops import find_loop, follow_job
-from coordinator.features.schedules.model import check_definition
+from coordinator.features.schedules.loops import follow_job
 from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks import model
 from worker_agent.data.state.writes import Accept
-from worker_agent.data.storage.interface import StateItem
-from worker_agent.tasks.owner import admission
-from worker_agent.tasks.owner.driver import Driver
-from worker_agent.tasks.owner.rows import PAGE_ROWS, Home
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.requests import VisitSchedule
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
-if TYPE_CHECKING:
-    from worker_agent.tasks.owner.jobs import Cluster
-    from worker_agent.tasks.owner.machine import Owner
-
-T = TypeVar("T")
 STATUS_ROWS_MAX = 300
 """Beyond this many, a user's one-time schedules are forgotten as soon as they have run."""
-VISITS_MAX = 128
-"""Concurrent visits on one worker. Many users choose the same time."""
-RETRY_MS_MIN, RETRY_MS_MAX = 200, 30_000
-"""A run that was refused for lack of room is tried again when it is twice as late."""
 CONFLICT_MS = 10
-_calendar_thread = ThreadPoolExecutor(1, thread_name_prefix="calendar")
-_log = logging.getLogger(__name__)
+"""The pause before a visit is repeated, because a row changed during it."""
 
 
-async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: Any) -> T:
-    """Call a function that evaluates a timing. A cron expression may search decades, so it does so off the loop."""
-    if not timing.cron:
-        return function(*args)
-    return await asyncio.get_running_loop().run_in_executor(_calendar_thread, function, *args)
+@dataclass
+class Visit:
+    """A visit in progress."""
+
+    fired: list[TimerKey]
+    """The timers that started it. Their rows stay until it ends, so that a new owner would repeat it."""
+    is_stale: bool = False
+    """Whether the schedule was touched meanwhile, and needs another visit."""
 
 
-def read_rows(home: Home, name: str) -> Rows:
-    """Return a schedule as it is applied. A loop has the present times of its job."""
-    keys = [SCHEDULE_PREFIX + name, SCHEDULE_STATUS_PREFIX + name]
-    items: dict[str, StateItem] = {item.key: item for item in home.read(lambda reader: reader.get(home.name, keys))}
-    first, second = map(items.get, keys)
-    definition = ScheduleDefinition.FromString(first.value) if first else None
-    status = ScheduleStatus.FromString(second.value if second else b"")
-    rows = Rows(name, definition, status, first.version if first else 0, second.version if second else 0)
-    return follow_job(rows, home.owner.context.catalog, home.owner.clock.wall_ms())
+class Schedules:
+    """The schedules of one shard's users."""
+
+    def __init__(self, context: OwnerContext, *, table: TaskTable, timers: Timers) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._table = table
+        self._timers = timers
+        self.visits: dict[Home, dict[str, Visit]] = {}
+        """By home and name. A home without any is left out."""
+        self.loop_users: dict[str, set[str]] = {}
+        """By task, the users who may have enabled its loop. Visits add to them, and `sync_loop` removes the others."""
+
+    def forget(self, home: Home) -> None:
+        """Make a home's visits end without a write."""
+        self.visits.pop(home, None)
+
+    # Reading
+
+    def read_rows(self, home: Home, name: str) -> Rows:
+        """Return a schedule as it is applied. A loop has the present times of its job."""
+        keys = [SCHEDULE_PREFIX + name, SCHEDULE_STATUS_PREFIX + name]
+        items = {item.key: item for item in home.read(lambda reader: reader.get(home.name, keys))}
+        definition = items.get(SCHEDULE_PREFIX + name)
+        status = items.get(SCHEDULE_STATUS_PREFIX + name)
+        rows = Rows(
+            name=name,
+            definition=ScheduleDefinition.FromString(definition.value) if definition else None,
+            status=ScheduleStatus.FromString(status.value if status else b""),
+            definition_version=definition.version if definition else 0,
+            status_version=status.version if status else 0,
+        )
+        return follow_job(rows, self._context.catalog, self._clock.wall_ms())
+
+    def final_record(self, home: Home, status: ScheduleStatus) -> Task | None:
+        """Return how a schedule's open run has ended, or None if it has not."""
+        row = self._table.row(home, status.last_run.task_id)
+        if row is None:  # It has been dropped.
+            return Task(finished_unix_ms=status.last_run.claimed_unix_ms)
+        task = self._table.current(home, row).task
+        if task.state not in model.FINAL_STATES:
+            return None
+        return Task.FromString(task.SerializeToString())  # A copy, because the caller keeps it beyond this tick.
+
+    # Timers
+
+    def touch(self, home: Home, name: str, at_ms: int = 0) -> None:
+        """Write a timer row that makes the scheduler evaluate a schedule at `at_ms`, or at once for 0."""
+        home.put(decide.timer_key(name, at_ms), b"")
+        self.on_timer_written(home, name, at_ms)
+
+    def on_timer_written(self, home: Home, name: str, at_ms: int = 0) -> None:
+        """Arm the home's timer for a schedule's new timer row."""
+        visit = self.visits_of(home).get(name)
+        if visit:
+            visit.is_stale = True
+        self._timers.arm(home, at_ms)
+
+    # Visits
+
+    def visits_of(self, home: Home) -> Mapping[str, Visit]:
+        """Return a home's visits in progress, by name."""
+        return self.visits.get(home, {})
+
+    def start_visit(self, home: Home, name: str, fired: list[TimerKey]) -> None:
+        """Ask for a visit. It reads applied rows, so it starts once the home's writes are durable."""
+        self.visits.setdefault(home, {})[name] = Visit(fired)
+        home.later(self._context.jobs.append, VisitSchedule(home, name))
+
+    def end_visit(
+        self, home: Home, rows: Rows, *, start_run: Callable[[], object] | None = None, retry_ms: int = 0
+    ) -> None:
+        """Store a schedule as a visit has left it, with its next timer.
+
+        Args:
+            start_run: Accepts the run that the visit has claimed. If it raises, the visit goes on and nothing changes.
+            retry_ms: When to try a refused run again.
+        """
+        name = rows.name
+        status = rows.status
+        if name not in self.visits_of(home):  # Its user has been erased.
+            return
+        if name in self.loop_users:
+            self.loop_users[name].add(home.name)
+
+        now_ms = self._clock.wall_ms()
+        old_timer_ms = status.timer_unix_ms
+        due_ms = retry_ms or decide.idle_until_ms(rows)
+        # The status of a deleted schedule stays while its run is open, and for a while to show that run.
+        is_gone = rows.definition is None and not decide.has_open_run(status) and not now_ms < due_ms < math.inf
+        status.timer_unix_ms = 0 if is_gone or due_ms == math.inf else max(1, int(due_ms))
+        verdict = home.evaluate(replace_rows(rows, rows.definition, None if is_gone else status))
+        if isinstance(verdict, Accept):
+            if start_run:
+                start_run()
+            home.apply(verdict)
+            if old_timer_ms:
+                self._timers.delete(home, TimerKey(old_timer_ms, TimerKind.SCHEDULE, name))
+            self._close_visit(home, name, next_ms=status.timer_unix_ms)
+        else:
+            self._close_visit(home, name, next_ms=now_ms + CONFLICT_MS)
+        self._timers.arm(home, now_ms)  # Timers of this schedule that came due meanwhile were passed over.
+
+    def _close_visit(self, home: Home, name: str, *, next_ms: int) -> None:
+        visit = self.visits[home].pop(name)
+        if not self.visits[home]:
+            del self.visits[home]
+        for timer in visit.fired:
+            self._timers.delete(home, timer)
+        if next_ms:
+            self.touch(home, name, next_ms)
+        if visit.is_stale:
+            self.touch(home, name)
+
+    def claim_redrive(self, home: Home, task: Task) -> None:
+        """Make a dead letter the open run of its schedule again.
+
+        Raises:
+            Refused: The schedule has an unfinished run.
+            Overloaded: It is being changed.
+        """
+        key = SCHEDULE_STATUS_PREFIX + task.schedule
+        status = ScheduleStatus.FromString(home.get(key) or b"")
+        last_run = self._table.row(home, status.last_run.task_id) if status.last_run.task_id else None
+        if last_run and self._table.current(home, last_run).task.state not in model.FINAL_STATES:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"did not redrive task {task.id}, because schedule {task.schedule!r} of user {task.user!r} has an "
+                "unfinished run; any other tasks were redriven. Try again after that run, or drop the task",
+            )
+        decide.claim_redrive(status, task, self._clock.wall_ms())
+        verdict = home.evaluate([Mutation(key=key, put=status.SerializeToString())])
+        if not isinstance(verdict, Accept):
+            raise Overloaded(f"schedule {task.schedule!r} is being changed; try again", retry_after_s=0.1)
+        home.apply(verdict)
 
 
 def names_of(home: Home) -> list[str]:
     """Return the names of a user's schedules, including those that are kept only to show their last run."""
-    prefixes = SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
-    return sorted({key.removeprefix(each) for each in prefixes for key in home.keys(each, 10 * STATUS_ROWS_MAX)})
+    names = set()
+    for prefix in (SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX):
+        for key in home.keys(prefix, 10 * STATUS_ROWS_MAX):
+            names.add(key.removeprefix(prefix))
+    return sorted(names)
 
 
 def replace_rows(old: Rows, definition: ScheduleDefinition | None, status: ScheduleStatus | None) -> list[Mutation]:
-    """Return the mutations that replace both rows of a schedule if neither has changed."""
-    changes: Iterable[tuple[str, ScheduleDefinition | ScheduleStatus | None, int]] = (
-        (SCHEDULE_PREFIX, definition, old.definition_version),
-        (SCHEDULE_STATUS_PREFIX, status, old.status_version),
-    )
+    """Return the mutations that replace both rows of a schedule if neither has changed. None deletes a row."""
     return [
-        Mutation(key=prefix + old.name, delete=True, expected_version=version)
-        if row is None
-        else Mutation(key=prefix + old.name, put=row.SerializeToString(), expected_version=version)
-        for prefix, row, version in changes
+        _replace(SCHEDULE_PREFIX + old.name, definition, old.definition_version),
+        _replace(SCHEDULE_STATUS_PREFIX + old.name, status, old.status_version),
     ]
 
 
-def final_record(home: Home, status: ScheduleStatus) -> Task | None:
-    """Return how a schedule's open run has ended, or None if it has not."""
-    if (row := home.owner.row(home, status.last_run.task_id)) is None:
-        return Task(finished_unix_ms=status.last_run.claimed_unix_ms)
-    task = home.owner.current(home, row).task
-    return Task.FromString(task.SerializeToString()) if task.state in model.FINAL_STATES else None
-
-
-async def sync_loop(driver: Driver, owner: Owner, task: str) -> int:
-    """Visit the schedules of a loop whose job has new times, and return how many users the loop runs for."""
-
-    def sync(user: str) -> bool:
-        home = owner.homes.get(user)
-        if home is None or home.is_suspended or home.generation.is_erasing:
-            users.discard(user)  # Resuming visits every schedule.
-            return False
-        rows = read_rows(home, task)
-        if rows.definition is None or not rows.definition.timing.is_loop:
-            users.discard(user)
-            return False
-        if not decide.is_adopted(rows):
-            owner.touch_schedule(home, task)
-        return not rows.status.is_paused
-
-    if find_loop(owner.context.catalog, task) is None:
-        return 0
-    if task not in owner.loop_users:
-        owner.loop_users[task] = set(owner.homes)
-    users, count = owner.loop_users[task], 0
-    for number, user in enumerate(list(users), 1):
-        count += driver.apply(sync, user)
-        if number % PAGE_ROWS == 0:
-            await asyncio.sleep(0)
-    owner.loop_users[task] = {*users}  # A set that once had every user would keep that size.
-    return count
-
-
-class Scheduler:
-    """Visits schedules."""
-
-    def __init__(self, driver: Driver, cluster: Cluster, evaluate: Callable[..., Awaitable[Any]] = calculate) -> None:
-        self._driver = driver
-        self._cluster = cluster
-        self._evaluate = evaluate
-        self._visits = asyncio.Semaphore(VISITS_MAX)
-
-    async def visit(self, home: Home, name: str) -> None:
-        """Take all the steps of a schedule that are due."""
-        async with self._visits:
-            rows, run = await self._advance(home, self._driver.apply(read_rows, home, name))
-            if run is not None:
-                try:
-                    await self._cluster.check_arguments(run)
-                    await self._cluster.charge(run)
-                    self._driver.apply(_commit, home, rows, run)
-                except CoordinatorError as error:
-                    await self._refuse(home, name, error)
-            else:
-                self._driver.apply(_commit, home, rows, None)
-
-    async def _advance(self, home: Home, rows: Rows) -> tuple[Rows, TaskSubmission | None]:
-        """Return a schedule as it should be stored now, and the run that it has claimed, if any."""
-        user, status, owner = home.user, rows.status, home.owner
-        while True:
-            definition, now_ms = rows.definition, owner.clock.wall_ms()
-            if not decide.is_adopted(rows):
-                try:
-                    if definition is not None:
-                        await self._evaluate(definition.timing, check_definition, definition)
-                    await self._evaluate((definition or status).timing, decide.adopt, user, rows)
-                except InvalidRequest as error:  # Only a faulty instance writes such a row.
-                    _log.error("deleting the invalid schedule %r of user %r: %s", rows.name, user, error)
-                    rows = rows._replace(definition=None)
-            elif decide.has_open_run(status) and (task := self._driver.apply(final_record, home, status)):
-                await self._evaluate(status.timing, decide.finish, user, rows, task)
-            elif decide.idle_until_ms(rows) > now_ms or definition is None:
-                return rows, None
-            elif decide.is_spent(rows):
-                decide.retire(rows)
-                rows = rows._replace(definition=None)
-                if len(self._driver.apply(home.keys, SCHEDULE_STATUS_PREFIX, STATUS_ROWS_MAX + 1)) > STATUS_ROWS_MAX:
-                    status.Clear()
-            else:
-                run = decide.submission(user, rows.name, definition)
-                run.idempotency_key += f"/{definition.changed_unix_ms}/{status.next_unix_ms}/{status.runs}"
-                run.id = model.new_task_id(run, owner.context.grants.keys().task_id_key)
-                await self._evaluate(status.timing, decide.claim, user, rows, run.id, now_ms)
-                return rows, run
-
-    async def _refuse(self, home: Home, name: str, refusal: CoordinatorError) -> None:
-        """Fail a run that can never be accepted. Keep any other due."""
-        rows, now_ms = self._driver.apply(read_rows, home, name), home.owner.clock.wall_ms()
-        # The advice of UnknownTask names tasks that the user's token may not know of.
-        problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
-        reason = f"{type(refusal).__name__}: {problem}"
-        rows, run = await self._advance(home, rows)
-        status, retry_ms = rows.status, 0
-        if run is not None and isinstance(refusal, InvalidRequest | Forbidden):
-            task, status.last_run.task_id = (
-                Task(state=task_pb2.TASK_STATE_FAILED, error=reason, finished_unix_ms=now_ms),
-                "",
-            )
-            await self._evaluate(status.timing, decide.finish, home.user, rows, task)
-        elif run is not None:
-            delay_ms = min(max(now_ms - status.last_run.due_unix_ms, RETRY_MS_MIN), RETRY_MS_MAX)
-            if isinstance(refusal, QuotaExceeded):
-                delay_ms = max(delay_ms, min(round(1000 * refusal.retry_after_s), 10 * RETRY_MS_MAX))
-            decide.note_error(status, reason, now_ms)
-            decide.make_due_again(rows)
-            status.ClearField("last_run")
-            status.runs, retry_ms = status.runs - 1, now_ms + delay_ms
-        self._driver.apply(partial(_commit, home, rows, None, retry_ms))
-
-
-def _commit(home: Home, rows: Rows, run: TaskSubmission | None, retry_ms: int = 0) -> None:
-    """End a visit. Raises CoordinatorError if its run is refused, and then changes nothing."""
-    owner, status, name, now_ms = home.owner, rows.status, rows.name, home.owner.clock.wall_ms()
-    if name not in home.visits:  # Its user has been erased.
-        return
-    if name in owner.loop_users:
-        owner.loop_users[name].add(home.name)
-    old_ms, due_ms = status.timer_unix_ms, retry_ms or decide.idle_until_ms(rows)
-    is_gone = rows.definition is None and not decide.has_open_run(status) and not now_ms < due_ms < math.inf
-    status.timer_unix_ms = 0 if is_gone or due_ms == math.inf else max(1, int(due_ms))
-    mutations = replace_rows(rows, rows.definition, None if is_gone else status)
-    verdict = home.evaluate(WriteRequest(user=home.name, mutations=mutations, include_hidden=True))
-    if isinstance(verdict, Accept):
-        if run is not None:
-            if rows.definition and (pool := rows.definition.instance_pool):
-                admission.check_instance(run.name, pool, owner.context.catalog, owner.settings)
-            owner.accept(run)
-        home.apply(verdict)
-        if old_ms:
-            home.put(decide.timer_key(name, old_ms), None)
-    fired, is_touched = home.visits.pop(name), name in home.touched_schedules
-    home.touched_schedules.discard(name)
-    for key in fired:
-        home.put(key, None)
-    if not isinstance(verdict, Accept):
-        owner.touch_schedule(home, name, now_ms + CONFLICT_MS)
-    elif status.timer_unix_ms:
-        owner.touch_schedule(home, name, status.timer_unix_ms)
-    if is_touched:
-        owner.touch_schedule(home, name)
-    owner.arm(home, now_ms)  # Timers of this schedule that came due meanwhile were passed over.
+def _replace(key: str, row: ScheduleDefinition | ScheduleStatus | None, version: int) -> Mutation:
+    if row is None:
+        return Mutation(key=key, delete=True, expected_version=version)
+    return Mutation(key=key, put=row.SerializeToString(), expected_version=version)

@@ -8,6 +8,7 @@ the cluster's `task_id_key`, which never changes, reaches only shard workers, an
 from __future__ import annotations
 
 import os
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -19,53 +20,75 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import SECRET_PREFIX
 from coordinator.features.secrets.model import SECRETS_MAX, check_name, check_value
 from worker_agent.data.state.generation import being_erased
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.store.home import Home
 
-_NONCE_AT, _VALUE_AT = 8, 20
-
-
-def put(home: Home, name: str, value: bytes) -> None:
-    """Create or replace a secret. Raises InvalidRequest, or Overloaded during an erasure."""
-    key, nonce = _row_key(home, name), os.urandom(_VALUE_AT - _NONCE_AT)
-    if home.get(key) is None and len(home.keys(SECRET_PREFIX, SECRETS_MAX)) == SECRETS_MAX:
-        raise InvalidRequest(f"user {home.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
-    encrypted = _cipher(home).encrypt(nonce, check_value(value), name.encode())
-    home.put(key, home.owner.clock.wall_ms().to_bytes(_NONCE_AT) + nonce + encrypted)
+_TIME_BYTES = 8
+_NONCE_BYTES = 12
 
 
-def read(home: Home, name: str) -> str:
-    """Return a secret's value, or "" if there is none. Raises Refused if its row is not authentic."""
-    if (row := home.get(_row_key(home, name))) is None:
-        return ""
-    try:
-        return _cipher(home).decrypt(row[_NONCE_AT:_VALUE_AT], row[_VALUE_AT:], name.encode()).decode()
-    except (InvalidTag, ValueError):
-        raise Refused(
-            RefusalReason.PRECONDITION,
-            f"cannot decrypt secret {name!r} of user {home.user[:100]!r}: it was altered, or comes from another "
-            "cluster; set it again with `clusterctl secrets set`",
-        ) from None
+class _SecretRow(NamedTuple):
+    updated_unix_ms: int
+    nonce: bytes
+    encrypted: bytes
+
+    @classmethod
+    def parse(cls, value: bytes) -> _SecretRow:
+        rest = value[_TIME_BYTES:]
+        return cls(int.from_bytes(value[:_TIME_BYTES]), rest[:_NONCE_BYTES], rest[_NONCE_BYTES:])
+
+    def encode(self) -> bytes:
+        return self.updated_unix_ms.to_bytes(_TIME_BYTES) + self.nonce + self.encrypted
 
 
-def delete(home: Home, name: str) -> None:
-    """Delete a secret, if it exists. Raises Overloaded during an erasure."""
-    home.put(_row_key(home, name), None)
+class Secrets:
+    """The secrets of one shard's users. Methods that take a name raise InvalidRequest, or Overloaded in an erasure."""
 
+    def __init__(self, context: OwnerContext) -> None:
+        self._context = context
 
-def list_secrets(home: Home) -> list[Secret]:
-    """Return the names and times of all secrets."""
-    return [
-        Secret(name=key.removeprefix(SECRET_PREFIX), updated_unix_ms=int.from_bytes(row[:_NONCE_AT]))
-        for key, row in home.scan(SECRET_PREFIX, limit=SECRETS_MAX)
-    ]
+    def put(self, home: Home, name: str, value: bytes) -> None:
+        """Create or replace a secret."""
+        key = _row_key(home, name)
+        is_new = home.get(key) is None
+        if is_new and len(home.keys(SECRET_PREFIX, SECRETS_MAX)) == SECRETS_MAX:
+            raise InvalidRequest(f"user {home.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
+        nonce = os.urandom(_NONCE_BYTES)
+        encrypted = self._cipher(home).encrypt(nonce, check_value(value), name.encode())
+        home.put(key, _SecretRow(self._context.clock.wall_ms(), nonce, encrypted).encode())
+
+    def read(self, home: Home, name: str) -> str:
+        """Return a secret's value, or "" if there is none. Raises Refused if its row is not authentic."""
+        value = home.get(_row_key(home, name))
+        if value is None:
+            return ""
+        row = _SecretRow.parse(value)
+        try:
+            return self._cipher(home).decrypt(row.nonce, row.encrypted, name.encode()).decode()
+        except (InvalidTag, ValueError):
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"cannot decrypt secret {name!r} of user {home.user[:100]!r}: it was altered, or comes from another "
+                "cluster; set it again with `clusterctl secrets set`",
+            ) from None
+
+    def delete(self, home: Home, name: str) -> None:
+        """Delete a secret, if it exists."""
+        home.put(_row_key(home, name), None)
+
+    def list_secrets(self, home: Home) -> list[Secret]:
+        """Return the names and times of all secrets."""
+        return [
+            Secret(name=key.removeprefix(SECRET_PREFIX), updated_unix_ms=_SecretRow.parse(value).updated_unix_ms)
+            for key, value in home.scan(SECRET_PREFIX, limit=SECRETS_MAX)
+        ]
+
+    def _cipher(self, home: Home) -> AESGCM:
+        derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{home.name}".encode())
+        return AESGCM(derivation.derive(self._context.grants.keys().task_id_key))
 
 
 def _row_key(home: Home, name: str) -> str:
     if home.generation.is_erasing:
         raise being_erased(home.user)
     return SECRET_PREFIX + check_name(name)
-
-
-def _cipher(home: Home) -> AESGCM:
-    derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{home.name}".encode())
-    return AESGCM(derivation.derive(home.owner.context.grants.keys().task_id_key))

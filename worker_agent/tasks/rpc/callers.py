@@ -34,10 +34,10 @@ from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import USER
-from worker_agent.tasks.owner import queries
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.reading import queries
+from worker_agent.tasks.owner.store.home import Home
 
 VERIFIED_TOGETHER = 50
 """How many credentials are verified per event loop iteration. Fifty new user tokens take about 10 ms."""
@@ -132,7 +132,7 @@ class Caller(NamedTuple):
             audit.refused(
                 "scoped caller", "TaskService", f"task {task_id} is outside the scope of user {self.scope.user!r}"
             )
-            raise owner.not_found(task_id)
+            raise owner.table.not_found(task_id)
         self.check_access(home)
         return home, row
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from itertools import starmap
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
 from coordinator.common.model.errors import Refused
 from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher.queues import QueueEntry
-from worker_agent.tasks.owner import queries, retention
+from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.host import Owners, ranges_of
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
 
 CONCURRENT_HOMES = 50
 
@@ -24,31 +27,31 @@ class Resolution:
         self._owners = owners
         self._driver = owners.driver
         self._request = request
-        self._index = "expired" if request.expired else "failed"
+        self._index = Index.EXPIRED if request.expired else Index.FAILED
         self._response = ResolveDeadLettersResponse()
         self._refusals: list[Refused] = []
 
-    def resolve(self, home: Home, row: TaskRow) -> None:
+    def resolve(self, owner: Owner, home: Home, row: TaskRow) -> None:
         """Resolve one task, or skip it if it is neither a dead letter, expired nor paused. Call it in the driver."""
-        row = home.owner.current(home, row)
+        row = owner.table.current(home, row)
         if row.task.state in model.REDRIVABLE_STATES:
             try:
                 if self._request.drop:
-                    retention.delete(home, row)
+                    owner.retention.delete(home, row)
                 else:
-                    home.owner.redrive(home, row)
+                    owner.redrive(home, row)
                 self._response.count += 1
             except Refused as error:
                 self._refusals.append(error)
             home.cut()
         elif row.task.pauses and not self._request.drop:
-            entry = home.owner.entries.get(row.task.id)
+            entry = owner.table.entries.get(row.task.id)
             if entry:
                 self._resume(entry)
 
     async def resolve_all(self) -> None:
         """Resolve every task that matches the request's filters. Raises InvalidRequest."""
-        queries.check_queue(self._request.queue)
+        listing.check_queue(self._request.queue)
         owners = await self._owners.confirmed()
         self._response.ranges.extend(ranges_of(owners))
         if self._request.paused:
@@ -56,9 +59,14 @@ class Resolution:
                 for entry in pool.obstacles.paused:
                     self._resume(entry)
             return
-        homes = [home for owner in owners for home in owner.homes.values() if queries.has_tasks(home, self._index)]
+        homes = [
+            (owner, home)
+            for owner in owners
+            for home in owner.homes.by_name.values()
+            if may_have_tasks(home, self._index)
+        ]
         for start in range(0, len(homes), CONCURRENT_HOMES):
-            await asyncio.gather(*map(self._resolve_home, homes[start : start + CONCURRENT_HOMES]))
+            await asyncio.gather(*starmap(self._resolve_home, homes[start : start + CONCURRENT_HOMES]))
 
     def finish(self) -> ResolveDeadLettersResponse:
         """Return the response, or raise the first refusal. It has not kept the other tasks from being resolved."""
@@ -66,19 +74,19 @@ class Resolution:
             raise self._refusals[0]
         return self._response
 
-    async def _resolve_home(self, home: Home) -> None:
+    async def _resolve_home(self, owner: Owner, home: Home) -> None:
         after = ""
         while True:  # Each page is durable before the next one is read.
-            after = await self._driver.ask(home, partial(self._resolve_page, home, after), is_change=True)
+            after = await self._driver.ask(home, partial(self._resolve_page, owner, home, after), is_change=True)
             if not after:
                 return
 
-    def _resolve_page(self, home: Home, after: str) -> str:
+    def _resolve_page(self, owner: Owner, home: Home, after: str) -> str:
         """Resolve a page of the index, and return where the next one starts, or ""."""
-        rows, next_after = queries.indexed_rows(home, self._index, after)
+        rows, next_after = owner.queries.index_page(home, self._index, after)
         for row in rows:
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
-                self.resolve(home, row)
+                self.resolve(owner, home, row)
         return next_after
 
     def _resume(self, entry: QueueEntry) -> None:

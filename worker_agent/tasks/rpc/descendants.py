@@ -9,9 +9,9 @@ from typing import NamedTuple
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.tasks.owner import queries
 from worker_agent.tasks.owner.host import Owners
-from worker_agent.tasks.owner.rows import PAGE_ROWS
+from worker_agent.tasks.owner.store import relatives
+from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 
 CONCURRENT_VISITS = 50
 
@@ -41,11 +41,10 @@ async def total_tokens(owners: Owners, router: TaskRouter, task_id: str) -> Toke
             if model.task_hash(visit.task_id) != place:  # It is another user's, whose owner adds up the rest.
                 return Tokens(*await router.total_tokens(visit.task_id))
             home, row = owners.driver.apply(owner.find, visit.task_id)
-            page = owners.driver.apply(queries.children_of, home, row, visit.after_child)
-            pending.extend(_Visit(child_id) for child_id, is_counted in page if is_counted)
+            page = owners.driver.apply(relatives.read_page, home, row, visit.after_child)
+            pending.extend(_Visit(each.id) for each in page if each.relation is relatives.Relation.CHILD)
             if len(page) == PAGE_ROWS:
-                last_child, _ = page[-1]
-                pending.append(_Visit(visit.task_id, after_child=last_child))
+                pending.append(_Visit(visit.task_id, after_child=page[-1].id))
             if not visit.after_child:  # The task itself counts with its first page.
                 if row.task.next_task_id:
                     pending.append(_Visit(row.task.next_task_id))

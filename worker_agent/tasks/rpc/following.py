@@ -20,10 +20,9 @@ from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.ticks import DelayedEvent
 from coordinator.features.tasks import model, views
 from worker_agent.data.state.writes import check_user
+from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.output import Subscriber, TaskFollower
-from worker_agent.tasks.owner.thread_follower import ThreadFollower
 from worker_agent.tasks.rpc.callers import Caller
 
 SUBSCRIPTIONS_MAX = 1_000_000
@@ -138,16 +137,18 @@ class FollowStream:
             failure = cast(CoordinatorError | None, confirmation.exception())
             self._refuse(sent.number, failure or error)
 
-        self._owners.driver.settle(owner.gate_of(sent.id)).add_done_callback(refuse)
+        self._owners.driver.settle(owner.table.gate_of(sent.id)).add_done_callback(refuse)
 
     def _follow(self, owner: Owner, sent: TaskSubscription, caller: Caller, method: str) -> None:
         follower: Subscriber
         if sent.HasField("thread"):
-            follower = ThreadFollower(owner.home(sent.thread.user), sent.thread, caller.scope, self._wake)
+            follower = owner.follow_thread(
+                owner.home(sent.thread.user), sent.thread, scope=caller.scope, wake=self._wake
+            )
         else:
             home, row = caller.find(owner, sent.id)
             after = sent.after if sent.HasField("after") else None
-            follower = TaskFollower(home, row, after, self._wake)
+            follower = owner.follow_task(home, row, after=after, wake=self._wake)
         self._followers[sent.number] = follower
         follower.wake_lazily = self._wake_lazily
         checked_s = self._loop.time() if sent.credential.HasField("token") else None

@@ -28,10 +28,10 @@ from coordinator.features.quotas.policy import QuotaRules
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.owner import letters, queries, threads
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.threads.rows import has_turn
 from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 from worker_agent.tasks.rpc.callers import Caller, Callers, audit_refusal
 from worker_agent.tasks.rpc.deliveries import Deliveries
@@ -229,7 +229,7 @@ class Intake:
         submissions = [each.submission for each in sent if each.HasField("submission")]
         await self._router.catalog.get(lambda catalog: model.defines_all(catalog, submissions))
         owner = await self._owners.at(place)
-        replies, homes = self._driver.apply(letters.apply_all, owner, sent)
+        replies, homes = self._driver.apply(owner.inbox.apply_all, sent)
         await self._driver.settle_all(homes)
         return replies
 
@@ -239,7 +239,7 @@ class Intake:
         for count, task_id in enumerate(task_ids, 1):
             owner = self._owners.node.owner_at(model.task_hash(task_id))
             if owner:
-                statuses.append((owner.gate_of(task_id), self._driver.apply(queries.status_of, owner, task_id)))
+                statuses.append((owner.table.gate_of(task_id), self._driver.apply(owner.queries.status_of, task_id)))
             if count % STATUS_SLICE == 0:
                 await asyncio.sleep(0)
         await asyncio.gather(*map(self._driver.settle, {home for home, _ in statuses}))
@@ -277,7 +277,7 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
     home = owner.home(home_name)
     caller.check_access(home)
     if task.thread:
-        threads.find(home, task.thread, caller.scope)
+        owner.threads.find(home, task.thread, caller.scope)
     # With the generation, an erasure from now on refuses this id.
     task.generation = home.generation.number
     task.id = model.new_task_id(task, owner.context.grants.keys().task_id_key, task.generation)
@@ -285,7 +285,7 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
 
 def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
     task_ids = [item.task.id for item in items]
-    return not owner.is_closed and all(owner.row(owner.gate_of(task_id), task_id) for task_id in task_ids)
+    return not owner.is_closed and all(owner.table.row(owner.table.gate_of(task_id), task_id) for task_id in task_ids)
 
 
 def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
@@ -294,7 +294,7 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
         raise NotPrimary("the tasks' shard has another owner now")
     homes: set[Home] = set()
     new_nonces: set[str] = set()
-    now_ms = owner.clock.wall_ms()
+    now_ms = owner.context.clock.wall_ms()
     for item in items:
         task = item.task
         try:
@@ -302,16 +302,16 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
             homes.add(home)
             home.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
-            if item.quota_refusal and not owner.row(home, task.id):
+            if item.quota_refusal and not owner.table.row(home, task.id):
                 raise item.quota_refusal
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
             is_new = owner.accept(task, is_in_order=is_in_order, now_ms=now_ms)
             if is_new:
                 new_nonces.add(task.nonce)
             item.outcome = SubmitOutcome(id=task.id, is_duplicate=not is_new)
-            row = owner.row(home, task.id) if task.thread else None
+            row = owner.table.row(home, task.id) if task.thread else None
             if row:
-                if not is_new and not threads.has_turn(home, row.task):
+                if not is_new and not has_turn(home, row.task):
                     raise InvalidRequest("the message was posted to a thread that is deleted now; give it another id")
                 item.outcome.thread_position = row.task.thread_position
         except CoordinatorError as error:

@@ -24,9 +24,9 @@ from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
 from worker_agent.data.state.generation import being_erased
 from worker_agent.data.state.writes import check_user
-from worker_agent.tasks.owner import schedules
 from worker_agent.tasks.owner.host import Owners
-from worker_agent.tasks.owner.schedules import calculate, replace_rows
+from worker_agent.tasks.owner.scheduler import calculate
+from worker_agent.tasks.owner.schedules import names_of, replace_rows
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 
 _NO_ROW = f"{JOURNAL_PREFIX}none"
@@ -144,9 +144,9 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         def read() -> list[tuple[Rows, Task | None]]:
             if home.generation.is_erasing:
                 raise being_erased(user)
-            found = [schedules.read_rows(home, each) for each in ([name] if name else schedules.names_of(home))]
+            found = [owner.schedules.read_rows(home, each) for each in ([name] if name else names_of(home))]
             return [
-                (each, schedules.final_record(home, each.status) if decide.has_open_run(each.status) else None)
+                (each, owner.schedules.final_record(home, each.status) if decide.has_open_run(each.status) else None)
                 for each in found
             ]
 

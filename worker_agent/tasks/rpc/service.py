@@ -29,10 +29,10 @@ from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
 from worker_agent.data.state.writes import check_user
-from worker_agent.tasks.owner import queries, resident_admin, schedules, secrets, threads
+from worker_agent.tasks.owner import listing, resident_admin, scheduler
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.rows import Home
+from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
 from worker_agent.tasks.rpc.constraints import confine_hello
@@ -79,14 +79,14 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return caller
 
     async def _with_task(
-        self, caller: Caller, task_id: str, action: Callable[[Home, TaskRow], T], *, is_change: bool = False
+        self, caller: Caller, task_id: str, action: Callable[[Owner, Home, TaskRow], T], *, is_change: bool = False
     ) -> T:
         """Apply a function to a task that the caller may know of, and return once its result is durable."""
         owner = await self._owners.at(model.task_hash(task_id))
         if is_change:
             self._owners.check_writable(owner)
-        home = self._driver.apply(owner.gate_of, task_id)
-        return await self._driver.ask(home, lambda: action(*caller.find(owner, task_id)), is_change=is_change)
+        home = self._driver.apply(owner.table.gate_of, task_id)
+        return await self._driver.ask(home, lambda: action(owner, *caller.find(owner, task_id)), is_change=is_change)
 
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)
@@ -118,9 +118,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return await self._router.call(request.id, "GetTask", request)  # type: ignore[no-any-return]
 
-        def describe(home: Home, row: TaskRow) -> task_pb2.TaskInfo:
-            stage = row if request.is_stage else home.owner.current(home, row)
-            return views.publish(queries.describe(home, stage, request.id))
+        def describe(owner: Owner, home: Home, row: TaskRow) -> task_pb2.TaskInfo:
+            stage = row if request.is_stage else owner.table.current(home, row)
+            return views.publish(owner.queries.describe(home, stage, request.id))
 
         task = await self._with_task(caller, request.id, describe)
         if request.adds_descendants:
@@ -130,10 +130,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")
 
-        def read(home: Home, row: TaskRow) -> task_pb2.ReadJournalResponse:
+        def read(owner: Owner, home: Home, row: TaskRow) -> task_pb2.ReadJournalResponse:
             if caller.scope.user is not None:  # They hold the application's prompts, tool results and tracebacks.
                 raise Forbidden("a user's token may not read steps and logs; use a service token")
-            return queries.read_journal(home, row, request.log, request.after)
+            return owner.queries.read_journal(home, row, log=request.log, after=request.after)
 
         if request.is_routed:
             page = await self._with_task(caller, request.id, read)
@@ -150,9 +150,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
 
-        def cancel(home: Home, row: TaskRow) -> task_pb2.TaskInfo:
-            home.owner.cancel(home, row)
-            return views.publish(queries.describe(home, home.owner.current(home, row), request.id))
+        def cancel(owner: Owner, home: Home, row: TaskRow) -> task_pb2.TaskInfo:
+            owner.cancel(home, row)
+            return views.publish(owner.queries.describe(home, owner.table.current(home, row), request.id))
 
         task = await self._with_task(caller, request.id, cancel, is_change=True)
         return task_pb2.CancelTaskResponse(task=caller.redact(task))
@@ -167,8 +167,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if caller.kind != "shard worker" or not signal.sender:  # A worker that passes a call on has named its caller.
             set_sender(signal, caller.sender)
 
-        def send(home: Home, row: TaskRow) -> str:
-            home.owner.signal(home, row, signal)
+        def send(owner: Owner, home: Home, row: TaskRow) -> str:
+            owner.signal(home, row, signal)
             return home.user
 
         if request.is_routed:
@@ -237,7 +237,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, owners: list[Owner], request: task_pb2.ListTasksRequest, caller: Caller
     ) -> task_pb2.ListTasksResponse:
         page = task_pb2.ListTasksResponse(ranges=ranges_of(owners))
-        steps = queries.list_tasks(owners, request, caller.scope, page)
+        steps = listing.list_tasks(owners, request, scope=caller.scope, page=page)
         await self._fill_page(owners, steps, lambda: [task.id for task in page.tasks])
         if caller.scope.user is not None:
             for task in page.tasks:
@@ -250,10 +250,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
                 raise NotPrimary("a shard has got another owner during the listing")
-        homes = {each.gate for each in owners}
+        homes = {each.homes.gate for each in owners}
         for task_id in task_ids():
             place = model.task_hash(task_id)
-            homes.update(each.gate_of(task_id) for each in owners if each.first_hash <= place <= each.last_hash)
+            homes.update(each.table.gate_of(task_id) for each in owners if each.first_hash <= place <= each.last_hash)
         await asyncio.gather(*map(self._driver.settle, homes))
 
     async def ListResidents(
@@ -274,8 +274,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def RestartResident(
         self, request: task_pb2.RestartResidentRequest, context: Context
     ) -> task_pb2.RestartResidentResponse:
-        def restart(home: Home, _: Scope) -> task_pb2.RestartResidentResponse:
-            resident_admin.restart(home, request.name)
+        def restart(owner: Owner, home: Home, _: Scope) -> task_pb2.RestartResidentResponse:
+            resident_admin.restart(owner, home, request.name)
             return task_pb2.RestartResidentResponse()
 
         return await self._with_home(request, context, "RestartResident", restart, is_change=True)
@@ -285,7 +285,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         request: Any,
         context: Context,
         method: str,
-        action: Callable[[Home, Scope], T],
+        action: Callable[[Owner, Home, Scope], T],
         *,
         is_change: bool = False,
     ) -> T:
@@ -300,51 +300,51 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             self._owners.check_writable(owner)
         home = self._driver.apply(owner.home, request.user)
         caller.check_access(home)
-        return await self._driver.ask(home, partial(action, home, caller.scope), is_change=is_change)
+        return await self._driver.ask(home, partial(action, owner, home, caller.scope), is_change=is_change)
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:
-        def list_threads(home: Home, scope: Scope) -> task_pb2.ListThreadsResponse:
-            return task_pb2.ListThreadsResponse(page=threads.list_threads(home, request.range, scope))
+        def list_threads(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListThreadsResponse:
+            return task_pb2.ListThreadsResponse(page=owner.threads.list_threads(home, request.range, scope))
 
         return await self._with_home(request, context, "ListThreads", list_threads)
 
     async def ReadThread(self, request: task_pb2.ReadThreadRequest, context: Context) -> task_pb2.ReadThreadResponse:
-        def read(home: Home, scope: Scope) -> task_pb2.ReadThreadResponse:
-            return task_pb2.ReadThreadResponse(page=threads.read(home, request.range, scope))
+        def read(owner: Owner, home: Home, scope: Scope) -> task_pb2.ReadThreadResponse:
+            return task_pb2.ReadThreadResponse(page=owner.threads.read(home, request.range, scope))
 
         return await self._with_home(request, context, "ReadThread", read)
 
     async def DeleteThread(
         self, request: task_pb2.DeleteThreadRequest, context: Context
     ) -> task_pb2.DeleteThreadResponse:
-        def delete(home: Home, scope: Scope) -> task_pb2.DeleteThreadResponse:
-            if threads.find(home, request.thread, scope):
-                threads.start_deletion(home, request.thread)
+        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteThreadResponse:
+            if owner.threads.find(home, request.thread, scope):
+                owner.thread_deletion.start(home, request.thread)
             return task_pb2.DeleteThreadResponse()
 
         return await self._with_home(request, context, "DeleteThread", delete, is_change=True)
 
     async def SetSecret(self, request: task_pb2.SetSecretRequest, context: Context) -> task_pb2.SetSecretResponse:
-        def put(home: Home, scope: Scope) -> task_pb2.SetSecretResponse:
+        def put(owner: Owner, home: Home, scope: Scope) -> task_pb2.SetSecretResponse:
             _check_may_use_secrets(scope)
-            secrets.put(home, request.name, request.value)
+            owner.secrets.put(home, request.name, request.value)
             return task_pb2.SetSecretResponse()
 
         return await self._with_home(request, context, "SetSecret", put, is_change=True)
 
     async def ListSecrets(self, request: task_pb2.ListSecretsRequest, context: Context) -> task_pb2.ListSecretsResponse:
-        def list_secrets(home: Home, scope: Scope) -> task_pb2.ListSecretsResponse:
+        def list_secrets(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListSecretsResponse:
             _check_may_use_secrets(scope)
-            return task_pb2.ListSecretsResponse(secrets=secrets.list_secrets(home))
+            return task_pb2.ListSecretsResponse(secrets=owner.secrets.list_secrets(home))
 
         return await self._with_home(request, context, "ListSecrets", list_secrets)
 
     async def DeleteSecret(
         self, request: task_pb2.DeleteSecretRequest, context: Context
     ) -> task_pb2.DeleteSecretResponse:
-        def delete(home: Home, scope: Scope) -> task_pb2.DeleteSecretResponse:
+        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteSecretResponse:
             _check_may_use_secrets(scope)
-            secrets.delete(home, request.name)
+            owner.secrets.delete(home, request.name)
             return task_pb2.DeleteSecretResponse()
 
         return await self._with_home(request, context, "DeleteSecret", delete, is_change=True)
@@ -375,7 +375,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         with suppress(CoordinatorError):
             await self._owners.catalog.refresh()  # The job may have changed just now.
         owners = await self._owners.confirmed()
-        counts = {each: await schedules.sync_loop(self._driver, each, request.task) for each in owners}
+        counts = {each: await scheduler.sync_loop(self._driver, each, request.task) for each in owners}
         owners = [each for each in owners if not each.is_closed]
         return task_pb2.SyncLoopResponse(ranges=ranges_of(owners), users=[counts[each] for each in owners])
 

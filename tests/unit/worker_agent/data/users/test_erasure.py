@@ -16,7 +16,6 @@ from tests.support.drivers.owner import DAY_S, Fleet
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState
 from worker_agent.data.state.limits import state_size
 from worker_agent.data.users.rows import STEP_ROWS, erase_step
-from worker_agent.tasks.owner.output import TaskFollower
 
 
 class Shard(Fleet):
@@ -90,7 +89,7 @@ async def test_tasks_in_every_state_go_and_those_of_others_stay(shard: Shard, ha
     shard.finish("REJECTED")
     shard.assigned[0].suspend(60)
     running, other = shard.assigned[0], shard.submit(user="bob")
-    waiter = TaskFollower(*shard.worker.owner.find(ids[-1]), None, lambda _: None)
+    waiter = shard.worker.owner.follow_task(*shard.worker.owner.find(ids[-1]), after=None, wake=lambda _: None)
     waiter.on_change()
     await shard.step()
     if has_failover:

@@ -91,7 +91,7 @@ def test_a_refusal_stores_nothing_and_spares_duplicates_and_promised_tasks() -> 
     first = [fleet.submit(user="ann", deadline_s=3, idempotency_key=key) for key in "abc"]
     with pytest.raises(WouldMissDeadline, match="of 3 s: it would wait about 2 s in pool default and run for 1 s"):
         fleet.submit(user="ann", deadline_s=3)
-    assert len(fleet.worker.owner.entries) == len(first)
+    assert len(fleet.worker.owner.table.entries) == len(first)
     assert fleet.submit(user="ann", deadline_s=3, idempotency_key="c") == first[-1]
     promised = fleet.submit(user="ann", deadline_s=0.001, is_committed=True)
     fleet.wait(0.1)
@@ -136,7 +136,7 @@ def test_a_long_line_refuses_only_its_own_user() -> None:
     with suppress(WouldMissDeadline):
         for _ in range(10):
             fleet.submit("chat", user="ann", deadline_s=4)
-    assert len(fleet.worker.owner.entries) == 4
+    assert len(fleet.worker.owner.table.entries) == 4
     fleet.submit("chat", user="bob", deadline_s=0.5)
 
 

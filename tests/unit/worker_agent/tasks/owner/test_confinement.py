@@ -13,7 +13,7 @@ from coordinator.common.model.keys import GENERATION_KEY, SCHEDULE_STATUS_PREFIX
 from coordinator.features.schedules.model import define
 from coordinator.features.tasks.waits import new_signal
 from tests.support.drivers.owner import Attempt, Fleet
-from worker_agent.tasks.owner.rows import LIVE, TOTALS
+from worker_agent.tasks.owner.store.rows import LIVE, TOTALS
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
 from coordinator.features.tasks import views
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
-from worker_agent.tasks.owner.output import Subscriber, TaskFollower
+from worker_agent.tasks.owner.followers import Subscriber
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
 ERROR = f"ModelOutage: {FAULT}: cannot answer a secret prompt"
@@ -166,7 +166,9 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | No
     tasks = [fleet.submit("chat", user="ann") for _ in range(2)]
     woken: list[Subscriber] = []
     for task in tasks:
-        TaskFollower(*fleet.worker.owner.find(task), after, woken.append).pull(TaskUpdate())
+        fleet.worker.owner.follow_task(*fleet.worker.owner.find(task), after=after, wake=woken.append).pull(
+            TaskUpdate()
+        )
     told: list[str] = []
     for _ in range(3):
         until_assigned(fleet)
@@ -186,7 +188,7 @@ def test_a_parents_caller_is_told_why_its_child_waits(fleet: Fleet, outcome: str
     """The parent may wait in memory or on disk."""
     fleet.attach(slots=2)
     parent, woken = fleet.submit(user="ann"), list[Subscriber]()
-    TaskFollower(*fleet.worker.owner.find(parent), None, woken.append).on_change()
+    fleet.worker.owner.follow_task(*fleet.worker.owner.find(parent), after=None, wake=woken.append).on_change()
     child = fleet.assigned[0].child()
     if is_suspended:
         fleet.assigned[0].suspend(children=[child])

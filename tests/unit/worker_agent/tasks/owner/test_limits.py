@@ -13,7 +13,6 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.data.state import writes
-from worker_agent.tasks.owner import retention
 
 LARGE = json.dumps({"text": "x" * 10_000})
 
@@ -81,7 +80,7 @@ def test_dead_letters_count_until_they_are_dropped(fleet: Fleet) -> None:
     with pytest.raises(QueueFull):
         fleet.submit(user="ann")
     for task_id in ids:
-        fleet.on_task(lambda _, home, row: retention.delete(home, row), task_id)
+        fleet.on_task(lambda owner, home, row: owner.retention.delete(home, row), task_id)
     assert not fleet.worker.rows.users("", 1)
     fleet.submit(user="ann")
 

@@ -10,14 +10,15 @@ import pytest
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput, TaskUpdate
 from coordinator.features.tasks.model import state_name
 from tests.support.drivers.owner import Fleet
-from worker_agent.tasks.owner.output import TaskFollower
 
 
 class Reader:
     def __init__(self, fleet: Fleet, task_id: str, **after: Any) -> None:
         self.after = after
         self._fleet, self._is_woken = fleet, True
-        self._follower = TaskFollower(*fleet.worker.owner.find(task_id), TaskOutput(**after), self._wake)
+        self._follower = fleet.worker.owner.follow_task(
+            *fleet.worker.owner.find(task_id), after=TaskOutput(**after), wake=self._wake
+        )
 
     def _wake(self, _: object) -> None:
         self._is_woken = True

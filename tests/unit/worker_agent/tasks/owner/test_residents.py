@@ -160,7 +160,8 @@ def test_a_resident_that_fits_nowhere_starts_once_a_deployment_makes_it_fit(flee
     turn = park_turn(fleet)
     assert "it needs 1000 MiB" in fleet.reason(turn)
     fleet.cancel(turn)
-    assert not fleet.worker.owner.home("ann").residents["notes"].turns
+    owner = fleet.worker.owner
+    assert not owner.residents.by_home[owner.home("ann")]["notes"].turns
     declare(fleet, 150)
     if fails_over:
         fleet.failover()

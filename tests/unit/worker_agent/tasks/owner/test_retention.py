@@ -15,7 +15,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.data.state import bulk, writes
-from worker_agent.tasks.owner import queries
+from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.retention import YOUNG_LEASES, released_holders
@@ -25,7 +25,7 @@ GONE = f"{0:016x}-{0:024x}"
 
 def listed(fleet: Fleet, **filters: Any) -> list[str]:
     page = ListTasksResponse()
-    for _ in queries.list_tasks([fleet.worker.owner], ListTasksRequest(**filters), Scope(), page):
+    for _ in listing.list_tasks([fleet.worker.owner], ListTasksRequest(**filters), scope=Scope(), page=page):
         pass
     assert "secret" not in str(page)
     return [task.id for task in page.tasks]

@@ -2,11 +2,10 @@
 
 from tests.support.drivers.owner import DAY_S, Fleet
 from tests.unit.worker_agent.tasks.owner.test_schedules import Schedules
-from worker_agent.tasks.owner.suspension import set_suspended
 
 
 def suspend(fleet: Fleet, is_suspended: bool = True) -> None:
-    set_suspended(fleet.worker.owner.home("ann"), is_suspended)
+    fleet.worker.owner.suspension.set_suspended(fleet.worker.owner.home("ann"), is_suspended)
     fleet.settle()
 
 
@@ -52,6 +51,6 @@ def test_a_schedule_runs_once_for_all_the_times_that_it_has_missed() -> None:
     fleet.until_due(3600)
     fleet.wait(9 * 3600)
     fleet.failover()
-    assert not fleet.worker.owner.entries
+    assert not fleet.worker.owner.table.entries
     suspend(fleet, False)
     assert (fleet.runs(3000), fleet.runs(3600)) == (1, 1)

@@ -19,8 +19,6 @@ from coordinator.features.threads import model
 from coordinator.features.threads.drafts import Drafts
 from tests.support.drivers.owner import Fleet
 from worker_agent.data.state.writes import encode_record
-from worker_agent.tasks.owner import threads
-from worker_agent.tasks.owner.thread_follower import ThreadFollower
 
 
 class Reader:
@@ -34,7 +32,8 @@ class Reader:
 
     def connect(self) -> None:
         cursor, self._is_woken = ThreadCursor(thread="a", after=len(self.events)), False
-        self._follower = ThreadFollower(self._fleet.worker.owner.home("ann"), cursor, Scope(), self._wake)
+        owner = self._fleet.worker.owner
+        self._follower = owner.follow_thread(owner.home("ann"), cursor, scope=Scope(), wake=self._wake)
         self._follower.on_change()
         self._fleet.settle()
 
@@ -64,7 +63,8 @@ def post(fleet: Fleet, thread: str = "a", text: str = "hi") -> str:
 
 
 def transcript(fleet: Fleet) -> list[ThreadEvent]:
-    return list(threads.read(fleet.worker.owner.home("ann"), ThreadRange(thread="a", limit=1000), Scope()).events)
+    owner = fleet.worker.owner
+    return list(owner.threads.read(owner.home("ann"), ThreadRange(thread="a", limit=1000), Scope()).events)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -115,8 +115,8 @@ def test_a_reader_ends_with_the_transcript_whatever_fails(fleet: Fleet, seed: in
 
 def test_a_users_reader_is_told_of_an_outage_without_its_cause(fleet: Fleet) -> None:
     post(fleet)
-    follower = ThreadFollower(
-        fleet.worker.owner.home("ann"), ThreadCursor(thread="a", after=1), Scope("ann"), lambda _: None
+    follower = fleet.worker.owner.follow_thread(
+        fleet.worker.owner.home("ann"), ThreadCursor(thread="a", after=1), scope=Scope("ann"), wake=lambda _: None
     )
     follower.on_change()
     fleet.finish("OUTAGE", error="503 from a secret host")
@@ -158,6 +158,6 @@ def test_a_user_whose_threads_are_full_can_delete_one_and_go_on(fleet: Fleet) ->
     fleet.finish(result='"accepted turns may finish"')
     with pytest.raises(QueueFull, match="delete some"):
         post(fleet, "b")
-    threads.start_deletion(fleet.worker.owner.home("ann"), "a")
+    fleet.worker.owner.thread_deletion.start(fleet.worker.owner.home("ann"), "a")
     fleet.settle()
     post(fleet, "b")

@@ -34,7 +34,7 @@ def test_suspended_tasks_use_no_room_and_never_expire(fleet: Fleet) -> None:
 def test_a_takeover_reads_no_row_of_a_suspended_task(fleet: Fleet) -> None:
     """Neither owner has it in memory, yet it is counted and can be woken."""
     tasks = [(fleet.submit(user="ann"), fleet.assigned[0].suspend(DAY_S, signals=["go"]))[0] for _ in range(20)]
-    assert not fleet.worker.owner.entries
+    assert not fleet.worker.owner.table.entries
     fleet.worker.rows = rows = mock.Mock(wraps=(stored := fleet.worker.rows))
     fleet.failover()
     fleet.wait(60)
@@ -42,7 +42,7 @@ def test_a_takeover_reads_no_row_of_a_suspended_task(fleet: Fleet) -> None:
         item for name, args, _ in rows.mock_calls if name in ("get", "scan") for item in getattr(stored, name)(*args)
     ]
     assert [item.key.rpartition("/")[2] for item in read] == ["totals"]
-    assert (fleet.worker.owner.entries, fleet.metrics()["tasks_delayed"]) == ({}, 20)
+    assert (fleet.worker.owner.table.entries, fleet.metrics()["tasks_delayed"]) == ({}, 20)
     fleet.signal(tasks[7], "go")
     assert fleet.finish() == tasks[7]
 

@@ -39,4 +39,4 @@ async def test_a_batch_whose_caller_is_about_to_give_up_is_refused_definitely(fl
     """Storing it would leave its outcome unknown."""
     with pytest.raises(Overloaded):
         await submit(fleet, TaskSubmission(name="work"), left_s=1e-9)
-    assert not fleet.worker.owner.entries
+    assert not fleet.worker.owner.table.entries

@@ -1,0 +1,103 @@
+"""Get the outcomes of other tasks for a running one. Pure.
+
+A `watch` letter returns the outcome, or registers the sender for a `wake` letter. That is only a hint to ask again, and
+can be lost, for example in a restore from backup. So a running task also polls the tasks that it awaits.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.common.model.errors import CoordinatorError, QueueFull
+from coordinator.features.tasks import model
+from worker_agent.tasks.owner.attempts.permissions import Permissions
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations.inbox import Inbox
+from worker_agent.tasks.owner.requests import Watch
+from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.table import TaskTable
+
+AWAITED_MAX = 100_000
+RECHECK_S_MIN = 0.1
+RECHECK_S_MAX = 3.0
+"""Bounds of the interval at which a running task polls the tasks that it awaits. The interval doubles each time."""
+
+
+class Awaits:
+    """Answers attempts' requests for results."""
+
+    def __init__(self, context: OwnerContext, *, table: TaskTable, inbox: Inbox, permissions: Permissions) -> None:
+        self._context = context
+        self._table = table
+        self._inbox = inbox
+        self._permissions = permissions
+
+    def start(self, attempt: OwnerAttempt, number: int, task_id: str) -> None:
+        """Answer a request once a task has ended. Raises CoordinatorError."""
+        letter = self._watch_letter(attempt, task_id)
+        if len(attempt.awaited) >= AWAITED_MAX:
+            raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")
+        numbers = attempt.awaited.setdefault(task_id, [])
+        if number not in numbers:  # The instance repeats its open requests after a `reclaim`.
+            numbers.append(number)
+        attempt.awaiting_since_s = attempt.heard_at_s
+        attempt.recheck_at_s = min(attempt.recheck_at_s, attempt.heard_at_s + RECHECK_S_MIN)
+        self._send(attempt, letter)
+
+    def withdraw(self, attempt: OwnerAttempt, number: int) -> None:
+        """Forget a request that the handler no longer waits for."""
+        for task_id, numbers in list(attempt.awaited.items()):
+            if number in numbers:
+                numbers.remove(number)
+                if not numbers:
+                    del attempt.awaited[task_id]
+
+    def ask_again(self, attempt: OwnerAttempt, task_id: str) -> None:
+        """Ask again for the outcome of an awaited task, after a hint that it has ended."""
+        _note_end(attempt, task_id)
+        if task_id in attempt.awaited:
+            with suppress(CoordinatorError):  # A new catalog may forbid it.
+                self._send(attempt, self._watch_letter(attempt, task_id))
+
+    def on_watched(self, attempt: OwnerAttempt, task_id: str, reply: AttemptReply) -> None:
+        """Handle the reply to a `watch` letter: the awaited task's outcome, an error, or empty if it has not ended."""
+        if attempt.is_current and (reply.tasks or reply.HasField("error")):
+            _note_end(attempt, task_id)
+            for number in attempt.awaited.pop(task_id, ()):
+                attempt.reply(number, reply)
+
+    def has_ended(self, attempt: OwnerAttempt, task_id: str) -> bool:
+        """Return whether an awaited task is known to have ended, which can happen while the handler is suspending."""
+        home = attempt.home
+        if home.is_home_of(task_id):
+            row = self._table.row(home, task_id)
+            return row is None or self._table.current(home, row).task.state in model.FINAL_STATES
+        try:
+            self._watch_letter(attempt, task_id)
+        # It may not watch that task. Waking it only later would reveal when another user's task ended.
+        except CoordinatorError:
+            return True
+        return task_id in attempt.ended_ids
+
+    def _watch_letter(self, attempt: OwnerAttempt, task_id: str) -> Letter:
+        return self._permissions.sign(attempt, Letter(watch=task_id, run_unix_ms=attempt.task.run_unix_ms))
+
+    def _send(self, attempt: OwnerAttempt, letter: Letter) -> None:
+        """Deliver a `watch` letter. It needs no outbox row, because a new owner is asked again."""
+        if model.task_hash(letter.watch) == attempt.home.hash:
+            self.on_watched(attempt, letter.watch, self._inbox.apply(letter))
+        else:
+            self._context.jobs.append(Watch(attempt, letter))
+
+
+def schedule_recheck(attempt: OwnerAttempt, now_s: float) -> None:
+    """Set the time of the next poll of the awaited tasks."""
+    delay_s = min(max(now_s - attempt.awaiting_since_s, RECHECK_S_MIN), RECHECK_S_MAX)
+    attempt.recheck_at_s = now_s + delay_s if attempt.awaited else math.inf
+
+
+def _note_end(attempt: OwnerAttempt, task_id: str) -> None:
+    if not attempt.home.is_home_of(task_id):  # For those, `has_ended` reads the row.
+        attempt.ended_ids.add(task_id)

@@ -1,0 +1,122 @@
+"""Apply a handler's changes at a commit point: state, schedules, delayed children and taken messages. Pure.
+
+All are checked before any is written, so a commit applies as a whole or not at all.
+"""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from coordinator.api.v1.dispatch_pb2 import ChildRequest, TurnChanges
+from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
+from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
+from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
+from coordinator.common.model.keys import SCHEDULE_PREFIX
+from coordinator.features.schedules.model import ARGUMENTS_BYTES_MAX, check_name
+from coordinator.features.tasks import model
+from worker_agent.data.state.writes import Accept, Refuse
+from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner.attempts.children import Children
+from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.queueing.messages import Messages
+from worker_agent.tasks.owner.schedules import Schedules
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import OwnerAttempt
+
+DELAYED_CHILDREN_MAX = 10_000
+"""The limit on the children in one commit."""
+
+
+class Commits:
+    """Commits the changes of one shard's attempts."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        homes: Homes,
+        schedules: Schedules,
+        messages: Messages,
+        children: Children,
+        permissions: Permissions,
+    ) -> None:
+        self._context = context
+        self._homes = homes
+        self._schedules = schedules
+        self._messages = messages
+        self._children = children
+        self._permissions = permissions
+
+    def commit(self, attempt: OwnerAttempt, changes: TurnChanges) -> bool:
+        """Add changes to the batch. Return False if they must wait for the user's pending writes.
+
+        Raises:
+            CoordinatorError: They are refused.
+        """
+        if not changes.ByteSize():
+            return True
+        children = self._checked_children(attempt, changes) if changes.children else []
+        if changes.mutations or changes.schedules:
+            verdict = attempt.home.evaluate_request(self._state_write(attempt, changes))
+            if isinstance(verdict, Refuse):
+                self._note_refusal(attempt, verdict)
+                raise verdict.error
+            if not isinstance(verdict, Accept):
+                return False
+            attempt.home.apply(verdict)
+        for name in changes.schedules:
+            self._schedules.touch(attempt.home, name)
+        for child in children:
+            self._children.submit(attempt, child)
+        if changes.taken:
+            self._messages.merge(attempt, changes.taken[: model.TAKEN_MAX])
+        return True
+
+    def _checked_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> list[ChildRequest]:
+        """Return a commit's complete children. They cannot be refused later, so every check happens here."""
+        if len(changes.children) > DELAYED_CHILDREN_MAX:
+            raise PayloadTooLarge(
+                f"the task commits over {DELAYED_CHILDREN_MAX} delayed children at once; submit fewer"
+            )
+        context = self._context
+        now_ms = context.clock.wall_ms()
+        children = [self._permissions.complete_child(attempt, each) for each in changes.children]
+        self._homes.check_bytes(attempt.home, admission.AWAITED_SIGNAL_SHARES)
+        for child in children:
+            if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
+                model.find_definition(context.catalog, child.submission.name)
+            child.submission.is_committed = True
+            child.submission.is_check = False
+            admission.admit(child.submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+        return children
+
+    def _state_write(self, attempt: OwnerAttempt, changes: TurnChanges) -> WriteRequest:
+        for mutation in changes.mutations:
+            if not is_own_key(mutation.key):
+                raise Forbidden("a task may change only its user's state")
+        request = WriteRequest(user=attempt.home.user, mutations=changes.mutations, include_hidden=True)
+        for name, value in changes.schedules.items():
+            request.mutations.append(self._schedule_mutation(attempt, name, value))
+        return request
+
+    def _schedule_mutation(self, attempt: OwnerAttempt, name: str, value: bytes) -> Mutation:
+        """Return the change of a schedule's definition. An empty `value` deletes it."""
+        check_name(name)
+        if not value:
+            return Mutation(key=SCHEDULE_PREFIX + name, delete=True)
+        try:
+            definition = ScheduleDefinition.FromString(value[: 2 * ARGUMENTS_BYTES_MAX])
+        except DecodeError:
+            raise InvalidRequest(f"the definition of schedule {name!r} is malformed or too large") from None
+        definition.changed_unix_ms = self._context.clock.wall_ms()
+        # Its runs get no more rights than the task and the instance that have written it.
+        definition.priority_max = attempt.task.priority_max
+        definition.instance_pool = attempt.task.pool if attempt.instance.is_stateless else ""
+        return Mutation(key=SCHEDULE_PREFIX + name, put=definition.SerializeToString())
+
+    def _note_refusal(self, attempt: OwnerAttempt, verdict: Refuse) -> None:
+        """Let the user's next tasks of this name check for room, before they pay for steps that cannot commit."""
+        if isinstance(verdict.error, Refused):
+            refusals = self._context.refusals
+            refusals.add(attempt.heard_at_s, attempt.home.user, attempt.task.name, is_full=verdict.is_full)

@@ -1,0 +1,245 @@
+"""Start, adopt and end attempts. Pure.
+
+An attempt's random id is durable in its task's row before its instance hears of it. The id leaves the row in the same
+write that gives the task its next state. node.py decides when an instance has lost an attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, OwnerMessage
+from coordinator.api.v1.journal_pb2 import TaskRow
+from worker_agent.tasks.dispatcher.instances import AttachedInstance, Offer
+from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.attempts.assignments import build_assignment
+from worker_agent.tasks.owner.attempts.awaits import Awaits
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.reading.reasons import RELATIVES_DEPTH_MAX
+from worker_agent.tasks.owner.residents import Residents, adjust_retry
+from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
+from worker_agent.tasks.owner.store.table import TaskTable
+
+
+class Leases:
+    """The running attempts of one shard."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        table: TaskTable,
+        placement: Placement,
+        followers: Followers,
+        residents: Residents,
+        awaits: Awaits,
+    ) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._dispatcher = context.dispatcher
+        self._table = table
+        self._placement = placement
+        self._followers = followers
+        self._residents = residents
+        self._awaits = awaits
+        self.running: dict[OwnerAttempt, None] = {}
+
+    # Starting
+
+    def start(self, entry: LiveTask, offer: Offer) -> None:
+        """Claim a ready task, and send the assignment once that is durable."""
+        instance = offer.instance
+        row = self._table.row_of(entry)
+        task = row.task
+        now_ms = self._clock.wall_ms()
+        lifecycle.start_attempt(
+            task, instance_id=instance.id, incarnation=instance.incarnation, due_ms=entry.due_ms, now_ms=now_ms
+        )
+        task.pool = entry.pool
+        task.attempts[-1].app_version = offer.status.app_version[:VERSION_CHARS_MAX]
+        if instance.is_stateless and entry.stage:  # Its result must not start a stage with more rights than it has.
+            task.pipeline.instance_pool = entry.pool
+        row.attempt_id = self._dispatcher.rng.getrandbits(63) + 1  # 0 stands for none.
+        row.last_write = 0
+        row.holder_address = instance.address
+        entry.has_run = True
+        self._placement.move(entry, Phase.RUNNING)
+
+        attempt = self._attach(entry, row, instance)
+        attempt.offer = offer
+        offer.unsent[attempt] = attempt.heard_at_s
+        self._table.store(entry.home, row)
+        message = build_assignment(attempt, self._context, now_ms)
+        if entry.home in self._residents.by_home:
+            self._residents.complete_assignment(entry, message.assignment)
+        entry.home.later(self._assign, attempt, message, instance.heard_sent_s)
+
+    def _assign(self, attempt: OwnerAttempt, message: OwnerMessage, claimed_s: float) -> None:
+        """Send an assignment whose claim is durable. `claimed_s` dates the claim on the instance's clock."""
+        offer = attempt.offer
+        if offer is None or not attempt.is_current:
+            return
+        instance = attempt.instance
+        offer.unsent.pop(attempt, None)
+        attempt.offer = None
+        attempt.heard_at_s = self._clock.monotonic()
+        is_still_offered = attempt.pool.offers.get(instance.id) is offer and not offer.status.is_draining
+        if not is_still_offered:
+            self.withdraw(attempt)
+            return
+        offer.assignments += 1
+        instance.claimed_s = min(instance.claimed_s, claimed_s)
+        instance.send(message)
+        if offer.demand.priority:  # The demand that the instance was told of has shrunk.
+            self._dispatcher.changed_pools.add(attempt.pool)
+
+    def adopt(self, entry: LiveTask, row: TaskRow) -> None:
+        """Take over the attempt in a stored row, if its instance still holds it."""
+        last = row.task.attempts[-1]
+        instance = self._dispatcher.instance(last.instance_id)
+        if not instance.incarnation:  # It has not connected to this worker, so the row knows best.
+            instance.incarnation = last.incarnation
+        if instance.incarnation == last.incarnation:
+            instance.address = instance.address or row.holder_address
+        self._placement.move(entry, Phase.RUNNING)
+        attempt = self._attach(entry, row, instance)
+        attempt.granted_at_s = -math.inf  # The age of its grant is unknown, so renew it at the next check.
+        row.task.has_output = True  # Otherwise the next output would be measured as a very late first output.
+        self.reclaim(attempt)
+
+    def _attach(self, entry: LiveTask, row: TaskRow, instance: AttachedInstance) -> OwnerAttempt:
+        pool = self._dispatcher.pool(entry.pool)
+        attempt = OwnerAttempt(entry, row, instance=instance, pool=pool, now_s=self._clock.monotonic())
+        # This attempt may end the outage, so restart the time to live of the tasks behind it.
+        if entry.is_in_outage and entry.line:
+            entry.line.held_until_ms = self._clock.wall_ms()
+        entry.attempt = attempt
+        instance.claims[attempt.id] = attempt
+        pool.claims[attempt] = None
+        self.running[attempt] = None
+        return attempt
+
+    # Keeping
+
+    def reclaim(self, attempt: OwnerAttempt) -> None:
+        """Ask the instance to bind the attempt to this worker's stream, and to resend what is not stored."""
+        if attempt.offer is None and attempt.instance.wake:
+            attempt.reclaimed_at_s = self._clock.monotonic()
+            attempt.send(OwnerMessage(reclaim=attempt.row.last_write))
+            attempt.notify(attempt.full_notice())
+
+    def renew_grant(self, attempt: OwnerAttempt) -> None:
+        """Send the instance a new signed grant, which authorizes its blob, quota and cache requests for this task."""
+        attempt.granted_at_s = self._clock.monotonic()
+        grant = self._context.grants.issue(attempt.task, attempt.home.generation.number, attempt.instance.id)
+        attempt.notify(AttemptNotice(grant=grant))
+
+    # Ending
+
+    def detach(self, attempt: OwnerAttempt) -> None:
+        """Remove an attempt from memory without changing its task's row."""
+        attempt.is_current = False
+        attempt.entry.attempt = None
+        del attempt.instance.claims[attempt.id]
+        del attempt.pool.claims[attempt]
+        del self.running[attempt]
+        if attempt.offer:
+            attempt.offer.unsent.pop(attempt, None)
+
+    def withdraw(self, attempt: OwnerAttempt) -> None:
+        """Undo an attempt that its instance has not started, and put the task back at the front of its queue."""
+        entry = attempt.entry
+        row = attempt.row
+        task = row.task
+        self.detach(attempt)
+        del task.attempts[-1]
+        lifecycle.move(task, lifecycle.WAITING)
+        row.attempt_id = 0
+        if not task.attempts:
+            entry.has_run = False
+            entry.run = None
+        if task.cancel_requested:
+            lifecycle.finish(row, lifecycle.CANCELLED, self._clock.wall_ms(), error=lifecycle.CANCEL_REASON)
+        self._placement.place(entry.home, row)
+        if entry.phase is Phase.READY:
+            self._dispatcher.pool(entry.pool).ready.move_to_front(entry)
+
+    def lose(self, attempt: OwnerAttempt, why: str, *, backs_off: bool = False) -> None:
+        """End an attempt as lost, and tell its instance to stop it."""
+        result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=f"instance {attempt.instance.id} {why}")
+        self.abort(attempt, result, backs_off=backs_off)
+
+    def abort(self, attempt: OwnerAttempt, result: AttemptResult, *, backs_off: bool = True) -> None:
+        """End an attempt that its instance still runs, and tell that to stop it."""
+        attempt.revoke(result.error)
+        self.end(attempt, result, backs_off=backs_off)
+
+    def end(self, attempt: OwnerAttempt, result: AttemptResult, *, backs_off: bool = True) -> None:
+        """Store the end of an attempt, and finish or requeue its task."""
+        entry = attempt.entry
+        row = attempt.row
+        task = row.task
+        attempt.unsaved.write()
+        attempt.pool.before_end(attempt, result)
+        self.detach(attempt)
+        row.attempt_id = 0
+        row.last_write = 0
+        row.holder_address = ""
+
+        is_resident = entry.is_resident
+        if is_resident:
+            self._residents.on_attempt_end(entry, task, result)
+        elif result.resident:
+            result = self._residents.check_wait(entry.home, result, task.attempts[-1].app_version)
+        lifecycle.end_attempt(
+            row,
+            result,
+            self._clock.wall_ms(),
+            settings=self._context.settings,
+            rng=self._dispatcher.rng,
+            backs_off=backs_off,
+            was_idle=bool(attempt.report.idle_since_unix_ms),
+        )
+        if is_resident:
+            adjust_retry(task, attempt.report.resident.state)
+
+        self._table.remember(row)  # Without its attempt, a lookup would find the older, stored row.
+        if task.state == lifecycle.WAITING:
+            self._requeue(attempt, result)
+        else:
+            self._placement.place(entry.home, row)
+        attempt.pool.after_end(attempt, result)
+
+    def _requeue(self, attempt: OwnerAttempt, result: AttemptResult) -> None:
+        task = attempt.task
+        if any(self._awaits.has_ended(attempt, each) for each in task.wait.children):
+            lifecycle.wake(task, self._clock.wall_ms())
+        lets_next_run = result.steps_aside or result.wait.is_committed or task.pauses
+        if lets_next_run:
+            self._placement.leave_line(attempt.entry, task.outputs)
+        self._followers.notify(attempt.home, task.id)
+        self._placement.place(attempt.home, attempt.row)
+        if task.state == lifecycle.WAITING and (task.outage_unix_ms or task.pauses):
+            self.tell_of_obstacle(attempt)
+
+    def tell_of_obstacle(self, attempt: OwnerAttempt) -> None:
+        """Wake the readers of a task, of the tasks in line behind it, and of its ancestors."""
+        home = attempt.home
+        line = attempt.entry.line
+        blocked = islice(line.tasks, SEARCHED_MAX) if line else [attempt.entry]
+        for entry in blocked:
+            self._followers.notify(home, entry.id)
+        caller_id = attempt.task.caller_id
+        for _ in range(RELATIVES_DEPTH_MAX):
+            caller = self._table.row(home, caller_id) if caller_id else None
+            if caller is None:
+                return
+            self._followers.notify(home, caller_id)
+            caller_id = caller.task.caller_id

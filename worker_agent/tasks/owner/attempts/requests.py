@@ -1,0 +1,162 @@
+"""Answer an attempt's requests. Pure.
+
+Unlike a write, a request is not counted, and the instance repeats it to a new owner. So each must be safe to repeat.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, AttemptRequest, Letter, OwnerMessage
+from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
+from coordinator.api.v1.task_pb2 import SignalTaskRequest
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidRequest,
+    Overloaded,
+    RefusalReason,
+    Refused,
+)
+from coordinator.common.model.keys import SCHEDULE_PREFIX
+from coordinator.common.model.scope import Scope
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks.waits import USER, check_signal_form, set_sender
+from worker_agent.data.state import writes
+from worker_agent.data.state.limits import HOW_TO_FREE, Refusals
+from worker_agent.tasks.owner.attempts.awaits import Awaits
+from worker_agent.tasks.owner.attempts.children import Children
+from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
+from worker_agent.tasks.owner.outbox import Outbox
+from worker_agent.tasks.owner.queueing.messages import Messages
+from worker_agent.tasks.owner.secrets import Secrets
+from worker_agent.tasks.owner.store import journal
+from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.rows import OUTPUTS, STEPS
+from worker_agent.tasks.owner.threads.reader import ThreadReader
+
+BACKLOG_BYTES_MAX = 256 << 20
+"""Requests are refused while this much is waiting to be sent. A ten-byte request can have a reply of megabytes."""
+
+
+class Requests:
+    """Answers the requests of one shard's attempts."""
+
+    def __init__(
+        self,
+        refusals: Refusals,
+        *,
+        outbox: Outbox,
+        messages: Messages,
+        threads: ThreadReader,
+        secrets: Secrets,
+        awaits: Awaits,
+        children: Children,
+        permissions: Permissions,
+    ) -> None:
+        self._refusals = refusals
+        self._outbox = outbox
+        self._messages = messages
+        self._threads = threads
+        self._secrets = secrets
+        self._awaits = awaits
+        self._children = children
+        self._permissions = permissions
+
+    def receive(self, attempt: OwnerAttempt, request: AttemptRequest) -> None:
+        """Answer a request now or later. A refusal is an answer too, and does not end the attempt."""
+        number = request.number
+        request.DiscardUnknownFields()  # They would be stored with a letter.
+        try:
+            _check_backlog(attempt)
+            match request.WhichOneof("kind"):
+                case "read":
+                    _start_read(attempt, number, request.read)
+                case "scan":
+                    _start_scan(attempt, number, request.scan)
+                case "child":
+                    self._children.request(attempt, number, request.child)
+                case "signal":
+                    self._send_signal(attempt, number, request.signal)
+                case "result_of":
+                    self._awaits.start(attempt, number, request.result_of)
+                case "is_withdrawn":
+                    self._awaits.withdraw(attempt, number)
+                case _:
+                    attempt.reply(number, self._answer_now(attempt, request))
+        except CoordinatorError as error:
+            attempt.reply(number, AttemptReply(error=encode_error(error)))
+
+    def _answer_now(self, attempt: OwnerAttempt, request: AttemptRequest) -> AttemptReply:
+        home = attempt.home
+        match request.WhichOneof("kind"):
+            case "steps_after":
+                return AttemptReply(entries=journal.read_log(home, attempt.row, STEPS, after=request.steps_after))
+            case "outputs_after":
+                return AttemptReply(entries=journal.read_log(home, attempt.row, OUTPUTS, after=request.outputs_after))
+            case "take":
+                return AttemptReply(tasks=self._messages.take(attempt, request.take))
+            case "read_thread":
+                return AttemptReply(thread_page=self._threads.read(home, request.read_thread, Scope()))
+            case "list_threads":
+                return AttemptReply(thread_list=self._threads.list_threads(home, request.list_threads, Scope()))
+            case "read_secret":
+                return AttemptReply(secret=self._secrets.read(home, request.read_secret))
+            case "checks_room":
+                self._check_room(attempt)
+                return AttemptReply()
+            case _:
+                raise InvalidRequest("unknown request; the instance may be newer than this worker")
+
+    def _send_signal(self, attempt: OwnerAttempt, number: int, sent: SignalTaskRequest) -> None:
+        check_signal_form(sent.signal)
+        # An answer comes from a channel. A wait that admits the user admits every task, so this adds no power.
+        set_sender(sent.signal, USER if sent.signal.answers else f"task/{attempt.task.id}")
+        letter = self._permissions.sign(attempt, Letter(signal=SignalTaskRequest(id=sent.id, signal=sent.signal)))
+        self._outbox.post(attempt.home, letter, on_reply=partial(attempt.reply, number))
+
+    def _check_room(self, attempt: OwnerAttempt) -> None:
+        user = attempt.home.user
+        name = attempt.task.name
+        if name in self._refusals.of(attempt.heard_at_s, user):
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"the state of user {user!r} is full, so task {name!r} stopped before its next "
+                f"step or model call; {HOW_TO_FREE}, or raise the limit that `clusterctl state describe` shows",
+            )
+
+
+def _check_backlog(attempt: OwnerAttempt) -> None:
+    if attempt.instance.unsent_bytes + attempt.held_reply_bytes > BACKLOG_BYTES_MAX:
+        raise Overloaded(f"over {BACKLOG_BYTES_MAX} bytes wait for instance {attempt.instance.id}; read less at once")
+
+
+def _start_read(attempt: OwnerAttempt, number: int, query: ReadRequest) -> None:
+    query.user = attempt.home.user
+    query.include_hidden = True  # For the files of a workspace.
+    writes.check_read(query)
+    if not all(map(is_own_key, query.keys)):
+        raise Forbidden("a task may read only its user's state")
+    attempt.home.later(_read_state, attempt, number, query)
+
+
+def _start_scan(attempt: OwnerAttempt, number: int, query: ScanRequest) -> None:
+    query.user = attempt.home.user
+    query.include_hidden = query.prefix == SCHEDULE_PREFIX
+    writes.check_scan(query)
+    attempt.home.later(_read_state, attempt, number, query)
+
+
+def _read_state(attempt: OwnerAttempt, number: int, query: ReadRequest | ScanRequest) -> None:
+    """Answer a state read from the applied rows, which by now include every change that preceded the request."""
+    message = OwnerMessage(attempt_id=attempt.id, reply=AttemptReply(number=number))
+    try:
+        _check_backlog(attempt)
+        if isinstance(query, ReadRequest):
+            message.reply.read.CopyFrom(attempt.home.read(partial(writes.read, query)))
+        else:
+            message.reply.scan.CopyFrom(attempt.home.read(partial(writes.scan, query)))
+    except CoordinatorError as error:
+        message.reply.error.CopyFrom(encode_error(error))
+    if attempt.is_current:
+        attempt.instance.send(message)

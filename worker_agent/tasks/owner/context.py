@@ -1,0 +1,46 @@
+"""What all owners of a worker share. It refers to no owner, so a part that has it reaches no other part through it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.errors import CorruptData
+from coordinator.features.auth.keys.grants import Grants
+from coordinator.features.tasks import model
+from worker_agent.data.state.limits import Refusals
+from worker_agent.data.state.writes import Overlay
+from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.owner.requests import Job
+
+
+@dataclass
+class OwnerContext:
+    """The worker's dispatcher, keys, settings and catalog."""
+
+    dispatcher: Dispatcher
+    grants: Grants
+    state_settings: StateSettings
+    overlay: Overlay = field(default_factory=Overlay)
+    """The pending writes to users' state, including those of the State API."""
+    refusals: Refusals = field(default_factory=Refusals)
+    catalog: Catalog = field(default_factory=Catalog)
+    """Change it with `TaskNode.set_catalog`."""
+    delivery_tasks: dict[str, str] = field(default_factory=dict)
+    """By thread id, the name of the task in the catalog that delivers its events."""
+    jobs: list[Job] = field(default_factory=list)
+    """Work that needs I/O."""
+    has_state_writes: bool = False
+    """Whether a batch changes a user's state. The batches must then be submitted before any other write."""
+    corrupt: dict[str, CorruptData] = field(default_factory=dict)
+    """The homes with corrupt rows, when the shard has no other replica to take over."""
+
+    def __post_init__(self) -> None:
+        self.clock = self.dispatcher.clock
+        self.settings = self.dispatcher.settings
+
+    def new_task_id(self, submission: TaskSubmission) -> str:
+        """Return the id of a task that the owner itself submits. Equal idempotency keys give equal ids."""
+        return model.new_task_id(submission, self.grants.keys().task_id_key)

@@ -1,0 +1,110 @@
+"""The readers that follow tasks and threads, and how they learn of a change. Pure.
+
+A reader is only told that something may have changed, and then pulls what is new. So a slow one costs no memory, and a
+needless notification does no harm.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+
+from coordinator.api.v1.task_pb2 import Task, TaskUpdate
+from coordinator.common.model.errors import CoordinatorError, NotPrimary
+from worker_agent.tasks.owner.store.home import Home
+
+
+class Followers:
+    """The readers of one shard. Each watches some *subjects*: task ids, or the `follower_key` of a thread."""
+
+    def __init__(self) -> None:
+        self.by_home: dict[Home, dict[str, dict[Subscriber, None]]] = {}
+        """By home and subject, in the order of their arrival. No dictionary in it is empty."""
+
+    def watch(self, subscriber: Subscriber, subjects: set[str]) -> None:
+        """Replace the subjects that a reader watches."""
+        by_subject = self.by_home.setdefault(subscriber.home, {})
+        for subject in subscriber.subjects - subjects:
+            del by_subject[subject][subscriber]
+            if not by_subject[subject]:
+                del by_subject[subject]
+        for subject in subjects - subscriber.subjects:
+            by_subject.setdefault(subject, {})[subscriber] = None
+        subscriber.subjects = subjects
+        if not by_subject:
+            del self.by_home[subscriber.home]
+
+    def notify(self, home: Home, subject: str) -> None:
+        """Tell the readers of a task or thread that it has changed."""
+        if home in self.by_home:
+            for subscriber in list(self.by_home[home].get(subject, ())):
+                subscriber.on_change()
+
+    def notify_output(self, home: Home, task_id: str) -> None:
+        """Tell the readers of a task that it has new output."""
+        if home in self.by_home:
+            for subscriber in self.by_home[home].get(task_id, ()):
+                subscriber.on_output()
+
+    def of(self, home: Home) -> list[Subscriber]:
+        """Return all readers of a home. One that watches several subjects is listed for each."""
+        groups = self.by_home.get(home, {}).values()
+        return [subscriber for group in groups for subscriber in group]
+
+    def close(self) -> None:
+        """Send all readers to the next owner."""
+        for home in list(self.by_home):
+            for subscriber in self.of(home):
+                subscriber.abandon()
+
+
+class Subscriber(ABC):
+    """One reader. It calls `wake` with itself whenever `pull` may have something new."""
+
+    def __init__(self, followers: Followers, home: Home, wake: Callable[[Subscriber], None]) -> None:
+        self.home = home
+        self.subjects: set[str] = set()
+        """Change it with `Followers.watch`."""
+        self.wake_lazily = wake
+        """Called for new output. It may be replaced by a callback that batches wake-ups."""
+        self._followers = followers
+        self._wake = wake
+        self._is_ending = False
+        """Whether it has stopped reading. `_end` follows, once that is durable."""
+        self._end: Task | CoordinatorError | None = None
+
+    @abstractmethod
+    def on_change(self) -> None:
+        """React to a change of the followed task or thread. Also call it once after construction."""
+
+    @abstractmethod
+    def on_output(self) -> None:
+        """React to new output."""
+
+    @abstractmethod
+    def end_erased(self) -> None:
+        """End the subscription, because the user is being erased."""
+
+    @abstractmethod
+    def pull(self, update: TaskUpdate) -> None:
+        """Add the next page of new data to `update`, or the final record or error if the subscription has ended."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether `pull` gives the final record or an error."""
+        return self._end is not None
+
+    def close(self) -> None:
+        """Stop following."""
+        self._followers.watch(self, set())
+        self._is_ending = True
+
+    def abandon(self) -> None:
+        """End with NotPrimary, because the owner is discarded."""
+        self._finish(NotPrimary("the task's shard has another owner now"))
+
+    def _finish(self, end: Task | CoordinatorError) -> None:
+        self.close()
+        if self._end is None:
+            self._end = end
+            self._wake(self)

@@ -1,0 +1,145 @@
+"""Take over a shard: read its queued and running tasks into memory. Pure.
+
+Of the other tasks, it reads only each home's totals and first timer. No task is queued before all are read, so that
+they start in the order in which the previous owner had them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.attempts.leases import Leases
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.outbox import Outbox
+from worker_agent.tasks.owner.queueing.lines import Lines
+from worker_agent.tasks.owner.queueing.messages import UNSTORED_OUTPUTS_MAX
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.store.home import Home, Shard
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.rows import LIVE
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, Timers
+
+USERS_PER_SLICE = 50
+QUEUED_PER_SLICE = 1_000
+
+
+class _Running(NamedTuple):
+    entry: LiveTask
+    row: TaskRow
+
+
+class _Placed(NamedTuple):
+    """What the order of a task depends on. Keeping the rows of a whole backlog would take too much memory."""
+
+    place: int
+    entry: LiveTask
+    line: str
+    is_taken: bool
+
+
+class Loader:
+    """Loads one shard, once."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        shard: Shard,
+        homes: Homes,
+        table: TaskTable,
+        timers: Timers,
+        sequences: Sequences,
+        lines: Lines,
+        placement: Placement,
+        residents: Residents,
+        outbox: Outbox,
+        leases: Leases,
+    ) -> None:
+        self._context = context
+        self._shard = shard
+        self._homes = homes
+        self._table = table
+        self._timers = timers
+        self._sequences = sequences
+        self._lines = lines
+        self._placement = placement
+        self._residents = residents
+        self._outbox = outbox
+        self._leases = leases
+        self._running: list[_Running] = []
+        self._waiting: list[_Placed] = []
+
+    def load(self) -> Iterator[None]:
+        """Read all homes, adopt the running tasks and queue the others. Yields between bounded pieces of work."""
+        after = ""
+        while names := self._shard.reader().users(after, USERS_PER_SLICE):
+            for name in names:
+                if name not in self._context.corrupt and self._shard.reader().keys(name, 1, JOURNAL_PREFIX):
+                    yield from self._load_home(self._homes.get(name))
+            after = names[-1]
+            yield
+
+        for running in self._running:
+            self._leases.adopt(running.entry, running.row)
+        self._waiting.sort(key=attrgetter("place"))
+        for count, waiting in enumerate(self._waiting, 1):
+            entry = waiting.entry
+            # Adopted attempts go on between the slices, and may have taken or ended this task.
+            if entry.phase is None and self._table.entries.get(entry.id) is entry:
+                self._placement.queue(entry)
+            if count % QUEUED_PER_SLICE == 0:
+                yield
+        self._shard.is_loaded = True
+
+    def _load_home(self, home: Home) -> Iterator[None]:
+        if home.generation.is_erasing:
+            return
+        self._homes.measure(home)
+        in_lines: list[_Placed] = []
+        after = ""
+        while page := home.scan(LIVE, after):
+            for stored in page:
+                placed = self._load_task(home, TaskRow.FromString(stored.value))
+                if placed.line:
+                    in_lines.append(placed)
+            after = page[-1].key
+            yield
+
+        for placed in sorted(in_lines, key=attrgetter("place")):
+            line = self._lines.join(placed.entry, placed.line)
+            if placed.is_taken:
+                line.reserved[placed.entry] = UNSTORED_OUTPUTS_MAX
+                self._placement.move(placed.entry, Phase.TAKEN)
+        for key in home.keys(TIMER_PREFIX, 1):
+            self._timers.arm(home, TimerKey.parse(key).at_ms)
+        self._outbox.load(home)
+
+    def _load_task(self, home: Home, row: TaskRow) -> _Placed:
+        task = row.task
+        entry = LiveTask(task, home, self._table.source)
+        self._table.entries[task.id] = entry
+        home.live_bytes += row.counted_bytes
+        self._sequences.note(row.place)
+        if entry.is_resident:
+            self._residents.register(entry)
+        placed = _Placed(place=row.place, entry=entry, line=row.line, is_taken=task.state == lifecycle.TAKEN)
+        if task.state == lifecycle.RUNNING:
+            self._running.append(_Running(entry, row))
+        elif task.state == lifecycle.WAITING:
+            entry.pool = self._placement.pool_of(task)
+            if not task.attempts:  # It was due, but the previous owner's clock may have been ahead.
+                entry.due_ms = min(entry.due_ms, self._context.clock.wall_ms())
+            self._waiting.append(placed)
+        if task.attempts:
+            self._context.dispatcher.pool(entry.pool).track(entry, task)
+        return placed

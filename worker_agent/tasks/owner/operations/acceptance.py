@@ -1,0 +1,113 @@
+"""Accept submissions. Pure. Every check comes before the first write, so a refusal changes nothing."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import RefusalReason, Refused, UserErased, UserSuspended
+from coordinator.features.tasks import model
+from worker_agent.data.state.generation import being_erased
+from worker_agent.tasks.dispatcher import deadlines
+from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.queueing.lines import Lines
+from worker_agent.tasks.owner.queueing.messages import Messages
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads.turns import Turns, check_post
+
+
+class Acceptance:
+    """Turns submissions into tasks of one shard."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        homes: Homes,
+        table: TaskTable,
+        sequences: Sequences,
+        lines: Lines,
+        placement: Placement,
+        messages: Messages,
+        turns: Turns,
+    ) -> None:
+        self._context = context
+        self._homes = homes
+        self._table = table
+        self._sequences = sequences
+        self._lines = lines
+        self._placement = placement
+        self._messages = messages
+        self._turns = turns
+
+    def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
+        """Store a submission that has an id. Return False if the task already exists.
+
+        A submission with `is_check` is only validated. One with `is_committed` comes from a task that has already
+        committed, so the checks of storage, queue size and deadline are skipped. The submissions of one batch pass the
+        same `now_ms` as their submission time.
+
+        Raises:
+            InvalidRequest, QueueFull, Overloaded: It is refused.
+            Refused: It is new, and not `is_in_order`.
+        """
+        context = self._context
+        home = self._homes.get(model.home_of(submission))
+        now_ms = now_ms or context.clock.wall_ms()
+        if submission.HasField("generation") and submission.generation < home.generation.number:
+            raise UserErased.of(home.user)
+        if home.generation.is_erasing:
+            raise being_erased(home.user)
+        row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+        if submission.is_check:
+            return True
+        if self._table.row(home, submission.id):
+            return False
+        if home.is_suspended and row.traits.is_refused_while_suspended:
+            raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
+
+        task = row.task
+        entry = LiveTask(task, home, self._table.source)
+        caller = self._table.entries.get(task.caller_id)
+        if task.has_deadline and caller and caller.attempt:
+            entry.continues = deadlines.continue_run(caller)
+        interrupts = admission.interrupts(submission, context.catalog)
+        if not submission.is_committed:
+            self._check_room(entry, row, is_delayed=submission.delay_s > 0, interrupts=interrupts)
+        if not is_in_order:  # Last, so that a repeat still succeeds and an invalid one gets its own error.
+            raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
+        attachments = check_post(home, submission) if task.thread else None
+
+        if attachments:
+            home.apply(attachments)
+        task.sequence = self._sequences.next(now_ms)
+        if task.thread:
+            self._turns.begin(home, task, submission.message)
+        self._placement.add(entry, row)
+        if interrupts:
+            self._messages.interrupt(entry, task)
+        return True
+
+    def _check_room(self, entry: LiveTask, row: TaskRow, *, is_delayed: bool, interrupts: bool) -> None:
+        """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""
+        task = row.task
+        self._homes.check_bytes(entry.home, admission.CHILD_SHARES if task.caller_id else 1)
+        buffer = 0
+        if entry.stage and not is_delayed:
+            buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER
+        # The queues as they are now say nothing of a delayed task, or of one that stops the task ahead of it.
+        is_predictable = task.has_deadline and not is_delayed and not interrupts
+        line_wait_s = self._line_wait_s(entry, row) if is_predictable else None
+        self._context.dispatcher.pool(task.pool).admit(entry, buffer, line_wait_s)
+
+    def _line_wait_s(self, entry: LiveTask, row: TaskRow) -> float:
+        line = self._lines.find(entry, row) if row.task.serial else None
+        ahead = islice(line.tasks, 1, deadlines.LINE_COUNTED_MAX) if line else ()  # The head may be about to end.
+        forecast = self._context.dispatcher.pool(entry.pool).forecast
+        return forecast.line_wait_s(ahead, entry.user, self._context.clock.monotonic())

@@ -1,0 +1,151 @@
+"""Signal, cancel, wake and redrive tasks. Pure.
+
+A running task is only told, and stays as it is until its attempt ends. Any other task changes state at once. Repeating
+a signal or a cancellation changes nothing.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task, TaskSignal
+from coordinator.common.model.clock import Clock
+from coordinator.common.model.errors import Forbidden, TaskFinished
+from coordinator.features.tasks import model
+from coordinator.features.tasks.waits import check_room, is_awaited
+from worker_agent.tasks.owner import admission, lifecycle, questions
+from worker_agent.tasks.owner.operations.propagation import Propagation
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.retention import Retention
+from worker_agent.tasks.owner.schedules import Schedules
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads.rows import open_approval
+from worker_agent.tasks.owner.threads.turns import Turns
+
+WATCHERS_MAX = 100
+
+
+class Control:
+    """Applies what callers and other tasks ask of one shard's tasks."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        *,
+        homes: Homes,
+        table: TaskTable,
+        placement: Placement,
+        propagation: Propagation,
+        turns: Turns,
+        schedules: Schedules,
+        residents: Residents,
+        retention: Retention,
+    ) -> None:
+        self._clock = clock
+        self._homes = homes
+        self._table = table
+        self._placement = placement
+        self._propagation = propagation
+        self._turns = turns
+        self._schedules = schedules
+        self._residents = residents
+        self._retention = retention
+
+    def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
+        """Store a signal, and notify or wake its task. Raises TaskFinished, Forbidden, QueueFull or Refused."""
+        row = self._table.current(home, row)
+        if row.task.state == lifecycle.TAKEN:  # Its taker's handler is the one that can wait for it.
+            row = self._table.row(home, row.task.taker_id) or row
+        task = row.task
+        is_repeat = signal.id in row.signal_ids or any(each.id == signal.id for each in task.signals)
+        if is_repeat:
+            return
+        if task.state in model.FINAL_STATES:
+            state = model.state_name(task.state)
+            raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
+
+        attempt = self._table.attempt_of(task.id)
+        wait = attempt.report.wait if attempt else task.wait
+        ends_wait = is_awaited(wait, signal)
+        if signal.name in wait.signals and not ends_wait:
+            raise Forbidden(
+                f"task {task.id} does not take signal {signal.name!r} from sender {signal.sender!r}; "
+                "its handler says who may answer, with `senders=`"
+            )
+        consumed_ids = attempt.unsaved.consumed if attempt else []
+        pending = [each for each in task.signals if each.id not in consumed_ids]
+        check_room(task.id, pending, signal, wait)
+        self._homes.check_bytes(home, admission.AWAITED_SIGNAL_SHARES if ends_wait else 1)
+        if signal.answers:
+            questions.take_answer(task, signal, open_approval(home, task, signal.name))
+
+        stored = _add_signal(task, signal, self._clock.wall_ms())
+        if attempt:
+            attempt.notify(AttemptNotice(signals=[stored]))
+            self._table.save(home, row)
+        elif ends_wait:
+            self._placement.wake(home, row)
+        else:
+            self._table.save(home, row)
+
+    def cancel(self, home: Home, row: TaskRow, *, is_descendant: bool = False) -> None:
+        """Cancel a task and its descendants. If the task has ended, do nothing unless `is_descendant` is set."""
+        row = self._table.current(home, row)
+        task = row.task
+        has_ended = task.state in model.FINAL_STATES
+        if has_ended and not is_descendant:
+            return
+        # The children of a finished descendant, and of an item's earlier stages, may still run.
+        for stage in self._table.stages_until(home, row):
+            if stage.has_relatives and not stage.cancels_children:
+                stage.cancels_children = True
+                self._propagation.start(home, stage)
+                self._table.save(home, stage)
+        if has_ended or task.cancel_requested:
+            return
+
+        task.cancel_requested = True
+        if task.state == lifecycle.WAITING:
+            lifecycle.finish(row, lifecycle.CANCELLED, self._clock.wall_ms(), error=lifecycle.CANCEL_REASON)
+            self._placement.place(home, row)
+            return
+        # A running task ends with its attempt, and a taken one with its taker or when that gives it back.
+        self._table.save(home, row)
+        attempt = self._table.attempt_of(task.id)
+        if attempt:
+            attempt.notify(AttemptNotice(is_cancelled=True))
+
+    def add_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
+        """Register a task to be woken when the task in `row` ends. Watchers beyond `WATCHERS_MAX` rely on polling."""
+        # A caller in the same home is always woken, which saves this write for the most common wait.
+        is_implied = watcher_id == row.task.caller_id and model.task_hash(watcher_id) == home.hash
+        if not is_implied and watcher_id not in row.watchers and len(row.watchers) < WATCHERS_MAX:
+            row.watchers.append(watcher_id)
+            self._table.save(home, row)
+
+    def redrive(self, home: Home, row: TaskRow) -> None:
+        """Queue a dead letter or an expired task again. Raises Refused if its schedule has an unfinished run."""
+        task = row.task
+        if task.resident_memory_mb:  # A newer task may be running it.
+            self._retention.delete(home, row)
+            self._residents.restart(home, task.name)
+            return
+        if task.schedule:
+            self._schedules.claim_redrive(home, task)
+        lifecycle.redrive(task, self._clock.wall_ms())
+        if task.thread:
+            self._turns.reopen(home, task)
+        row.cancels_children = False
+        row.ClearField("told_until")
+        self._placement.place(home, row)
+
+
+def _add_signal(task: Task, signal: TaskSignal, now_ms: int) -> TaskSignal:
+    # Give each signal a distinct time, because a wait for several names takes the earliest signal.
+    sent_ms = max(now_ms, task.signals[-1].sent_unix_ms + 1) if task.signals else now_ms
+    return task.signals.add(
+        id=signal.id, name=signal.name, value=signal.value, sender=signal.sender, sent_unix_ms=sent_ms
+    )

@@ -1,0 +1,125 @@
+"""Do everything that follows from a task's end. Pure.
+
+Every task ends here, whatever the cause. So its final row shares one write with its thread's last event, the letters to
+the tasks that wait for it, and the next stage of its pipeline.
+"""
+
+from __future__ import annotations
+
+import math
+
+from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.common.model.errors import Forbidden
+from coordinator.features.tasks import model
+from worker_agent.tasks.owner import admission, lifecycle
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.operations.propagation import Propagation
+from worker_agent.tasks.owner.outbox import Outbox
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.schedules import Schedules
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import Timers
+from worker_agent.tasks.owner.threads.turns import Turns
+
+
+class Endings:
+    """Ends the tasks of one shard."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        table: TaskTable,
+        timers: Timers,
+        sequences: Sequences,
+        placement: Placement,
+        propagation: Propagation,
+        followers: Followers,
+        outbox: Outbox,
+        turns: Turns,
+        schedules: Schedules,
+        residents: Residents,
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._timers = timers
+        self._sequences = sequences
+        self._placement = placement
+        self._propagation = propagation
+        self._followers = followers
+        self._outbox = outbox
+        self._turns = turns
+        self._schedules = schedules
+        self._residents = residents
+
+    def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
+        """Store a task that has just reached a final state. `entry` is None unless it is in memory."""
+        task = row.task
+        self._context.dispatcher.observer("finished", entry or LiveTask(task, home, self._table.source), task.state)
+        self._table.remember(row)  # The calls below may look the task up before it is stored.
+        if task.thread:
+            self._turns.end(home, row, entry)
+        if entry:
+            self._placement.forget(entry, task.outputs)
+        if not row.HasField("told_until"):  # Otherwise the timer continues to cancel its children.
+            self._timers.set_for_task(home, row, math.inf)
+        if task.state == lifecycle.FORWARDED:  # The item goes on, so nobody is told of an end.
+            self._forward(home, row)
+            self._followers.notify(home, task.id)
+            return
+
+        if row.has_relatives:
+            self._propagation.start(home, row)
+        watcher_ids = list(row.watchers)
+        del row.watchers[:]
+        self._table.store(home, row)
+        self._followers.notify(home, task.id)
+        if task.caller_id and model.task_hash(task.caller_id) == home.hash:  # See `Control.add_watcher`.
+            watcher_ids.append(task.caller_id)
+        for watcher_id in watcher_ids:
+            self._wake_watcher(home, row, watcher_id)
+        if task.schedule:
+            self._schedules.touch(home, task.schedule)
+        if task.resident_memory_mb:
+            self._residents.on_task_end(home, task)
+
+    def _wake_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
+        if row.item_id:  # It may await the pipeline item by the id of its first stage.
+            self._outbox.post(home, Letter(wake=watcher_id, sender_id=row.item_id))
+        self._outbox.post(home, Letter(wake=watcher_id, sender_id=row.task.id))
+
+    def _forward(self, home: Home, row: TaskRow) -> None:
+        """Submit a pipeline item's next stage. This stage has committed, so a refusal fails the next stage instead."""
+        task = row.task
+        catalog = self._context.catalog
+        settings = self._context.settings
+        now_ms = self._context.clock.wall_ms()
+        submission = lifecycle.next_stage(task, now_ms)
+        submission.id = self._context.new_task_id(submission)
+        later = admission.admit(submission, catalog=catalog, settings=settings, now_ms=now_ms)
+
+        # What belongs to the item moves on with it.
+        later.item_id = row.item_id or task.id
+        later.task.signals.extend(task.signals)
+        later.signal_ids.extend(row.signal_ids)
+        later.watchers.extend(row.watchers)
+        del task.signals[:]
+        del row.watchers[:]
+        task.result = ""
+        task.next_task_id = submission.id
+        self._table.store(home, row)
+
+        instance_pool = task.pipeline.instance_pool
+        if instance_pool:  # A stateless instance has produced the arguments, so the stage gets only its rights.
+            try:
+                admission.check_instance(submission.name, pool=instance_pool, catalog=catalog, settings=settings)
+            except Forbidden as error:
+                lifecycle.finish(later, lifecycle.FAILED, now_ms, error=f"the next stage rejected the result: {error}")
+        later.task.sequence = self._sequences.next(now_ms)
+        self._placement.add(LiveTask(later.task, home, self._table.source), later)

@@ -1,0 +1,131 @@
+"""Apply the letters that outbox.py sends. Pure. Applying one twice changes nothing, because senders repeat them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks import model
+from worker_agent.data.state.generation import being_erased
+from worker_agent.tasks.owner.operations.acceptance import Acceptance
+from worker_agent.tasks.owner.operations.control import Control
+from worker_agent.tasks.owner.outbox import addressee
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.reading.queries import Queries
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.table import TaskTable
+
+
+class Applied(NamedTuple):
+    """The outcome of some letters from another home."""
+
+    replies: list[AttemptReply]
+    homes: set[Home]
+    """The replies must wait for the writes of these."""
+
+
+class Inbox:
+    """Applies the letters for one shard's tasks."""
+
+    ask_again: Callable[[OwnerAttempt, str], None]
+    """Makes a running task ask for the outcome of one that it awaits. `Owner` sets it, because that is a letter too."""
+
+    def __init__(
+        self,
+        *,
+        homes: Homes,
+        table: TaskTable,
+        placement: Placement,
+        acceptance: Acceptance,
+        control: Control,
+        queries: Queries,
+    ) -> None:
+        self._homes = homes
+        self._table = table
+        self._placement = placement
+        self._acceptance = acceptance
+        self._control = control
+        self._queries = queries
+
+    def apply_all(self, letters: Sequence[Letter]) -> Applied:
+        """Apply letters from another home.
+
+        Raises:
+            Overloaded: A child's user is being erased. Nothing was applied, and the sender tries again.
+        """
+        for letter in letters:
+            if letter.HasField("submission"):
+                home = self._homes.get(model.home_of(letter.submission))
+                if home.generation.is_erasing:
+                    raise being_erased(home.user)
+        replies = [self.apply(each) for each in letters]
+        return Applied(replies, {self._table.gate_of(addressee(each)) for each in letters})
+
+    def apply(self, letter: Letter) -> AttemptReply:
+        """Apply one letter. The reply has the error if it is refused."""
+        try:
+            return AttemptReply(tasks=self._apply(letter))
+        except CoordinatorError as error:
+            return AttemptReply(error=encode_error(error))
+
+    def _apply(self, letter: Letter) -> list[Task]:
+        kind = letter.WhichOneof("kind")
+        task_id = addressee(letter)
+        if kind == "submission":
+            self._acceptance.accept(letter.submission)
+            return [Task(id=task_id)]
+        if kind == "wake":
+            self.wake(task_id, letter.sender_id)
+            return []
+        home, row = self._table.find(task_id)
+        if letter.HasField("only_user") and row.task.user != letter.only_user:
+            raise self._table.not_found(task_id)
+        if kind == "watch":
+            return self._watch(home, self._table.current(home, row), letter)
+        if kind == "signal":
+            self._control.signal(home, row, letter.signal.signal)
+        elif kind == "cancel":
+            self._control.cancel(home, row, is_descendant=True)
+        else:
+            raise InvalidRequest("the letter is empty; the sender may be newer than this worker")
+        return []
+
+    def wake(self, task_id: str, awaited_id: str) -> None:
+        """Tell a task that one it awaits may have ended: a running task asks again, and a suspended one is woken."""
+        attempt = self._table.attempt_of(task_id)
+        if attempt:
+            self.ask_again(attempt, awaited_id)
+            return
+        home = self._table.gate_of(task_id)
+        row = self._table.row(home, task_id)
+        if row and awaited_id in row.task.wait.children:
+            self._placement.wake(home, row)
+
+    def _watch(self, home: Home, row: TaskRow, letter: Letter) -> list[Task]:
+        """Return the outcome of a finished task. If it has none yet, return nothing and wake the sender later."""
+        task = row.task
+        # A parent that has been redriven would fail again on the same failed child, so that runs again too.
+        is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == letter.sender_id
+        is_of_earlier_run = task.run_unix_ms < letter.run_unix_ms and task.finished_unix_ms <= letter.run_unix_ms
+        if is_failed_child and is_of_earlier_run:
+            self._control.redrive(home, row)
+        if task.state not in model.FINAL_STATES:
+            self._control.add_watcher(home, row, letter.sender_id)
+            return []
+        outcome = Task(
+            id=letter.watch,
+            name=task.name,
+            user=task.user,
+            state=task.state,
+            result=self._queries.result_of(home, task),
+            error=task.error,
+            expires_unix_ms=task.expires_unix_ms,
+        )
+        return [outcome]

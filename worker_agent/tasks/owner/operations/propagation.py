@@ -1,0 +1,97 @@
+"""Pass a task's cancellation on to its children, and its outcome to the messages that it has taken. Pure.
+
+A task may have thousands of relatives, so this goes a page at a time. Until the last page is done, the task's row has
+`told_until` and a timer, from which a new owner continues.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.model.clock import Clock
+from coordinator.features.tasks import model
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.outbox import Outbox
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.store import relatives
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.relatives import Relation
+from worker_agent.tasks.owner.store.rows import PAGE_ROWS
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import Timers
+
+
+class _Started(NamedTuple):
+    home: Home
+    task_id: str
+
+
+class Propagation:
+    """Tells the relatives of one shard's tasks."""
+
+    def __init__(self, clock: Clock, *, table: TaskTable, timers: Timers, placement: Placement, outbox: Outbox) -> None:
+        self._clock = clock
+        self._table = table
+        self._timers = timers
+        self._placement = placement
+        self._outbox = outbox
+        self.started: deque[_Started] = deque()
+        """The tasks of this tick. Their first pages usually share its write, so that their timers are never stored."""
+
+    def start(self, home: Home, row: TaskRow) -> None:
+        """Start from a task's first relative. The caller must store `row`."""
+        row.told_until = ""
+        self._timers.set_for_task(home, row, self._clock.wall_ms())
+        self.started.append(_Started(home, row.task.id))
+
+    def tell_started(self, rows_max: int) -> int:
+        """Tell the first page of each task of this tick, for about `rows_max` rows. Return how many it took."""
+        spent = 0
+        while spent < rows_max and self.started:
+            home, task_id = self.started.popleft()
+            row = self._table.row(home, task_id)
+            if row and row.HasField("told_until"):
+                spent += self.tell_page(home, row)
+        self.started.clear()  # The remaining tasks have timer rows, which continue this work.
+        return spent
+
+    def tell_page(self, home: Home, row: TaskRow) -> int:
+        """Tell a task's next relatives, and return the number of rows that this has touched."""
+        task = row.task
+        page = relatives.read_page(home, row, after_id=row.told_until)
+        for relative in page:
+            if relative.relation is Relation.CHILD and row.cancels_children:
+                self._outbox.post(home, Letter(cancel=relative.id, sender_id=task.id))
+            elif relative.relation is Relation.TAKEN and task.state in model.FINAL_STATES:
+                self._end_message(home, relative.id, taker=task)
+        if len(page) == PAGE_ROWS:
+            row.told_until = page[-1].id
+            self._timers.set_for_task(home, row, self._clock.wall_ms())
+        else:
+            row.ClearField("told_until")
+            self._timers.set_for_task(home, row, math.inf)
+        self._table.save(home, row)
+        home.cut()
+        return len(page) + 1
+
+    def _end_message(self, home: Home, message_id: str, *, taker: Task) -> None:
+        row = self._table.row(home, message_id)
+        # If the taker has been redriven, the message ended with its earlier run, and may have run by itself since.
+        if row is None or row.task.state != lifecycle.TAKEN or row.task.taker_id != taker.id:
+            return
+        if taker.error_code:  # The error is meant for the user, so it stays as it is.
+            error = taker.error
+            row.task.error_code = taker.error_code
+        elif taker.state == lifecycle.SUCCEEDED:
+            error = ""
+        else:
+            error = f"task {taker.id}, which took it, {model.state_name(taker.state)}: {taker.error}"
+        lifecycle.finish(row, taker.state, self._clock.wall_ms(), error=error)
+        row.task.outputs = taker.outputs
+        row.task.finish_reason = taker.finish_reason
+        self._placement.place(home, row)

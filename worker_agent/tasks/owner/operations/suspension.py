@@ -1,0 +1,67 @@
+"""Suspend and resume a user. Pure.
+
+One row in the user's home says that the user is suspended, so it moves and fails over with the tasks. While it exists,
+`Placement.release` holds tasks back instead of queueing them, their time to live does not run, and no schedule is
+visited. Tasks are still accepted, so that no event is lost. `Caller.check_access` refuses tokens.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice
+from coordinator.common.model.clock import Clock
+from coordinator.common.model.keys import SUSPENDED_KEY
+from worker_agent.data.state.generation import being_erased
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.schedules import Schedules, names_of
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+
+_RELEASED_PHASES = (Phase.READY, Phase.THROTTLED, Phase.STALLED, Phase.WAKING)
+"""A task in one of these could start without passing `Placement.release` again."""
+
+
+class Suspension:
+    """Suspends and resumes the users of one shard."""
+
+    def __init__(
+        self, clock: Clock, *, table: TaskTable, placement: Placement, schedules: Schedules, followers: Followers
+    ) -> None:
+        self._clock = clock
+        self._table = table
+        self._placement = placement
+        self._schedules = schedules
+        self._followers = followers
+
+    def set_suspended(self, home: Home, is_suspended: bool) -> None:
+        """Suspend or resume a home's user. Raises Overloaded during an erasure."""
+        if home.generation.is_erasing:
+            raise being_erased(home.user)
+        if is_suspended and not home.is_suspended:
+            self._suspend(home)
+        elif home.is_suspended and not is_suspended:
+            self._resume(home)
+
+    def _suspend(self, home: Home) -> None:
+        home.is_suspended = True
+        home.put(SUSPENDED_KEY, b"1")
+        for entry in self._table.entries_of(home):
+            if entry.attempt:
+                entry.attempt.notify(AttemptNotice(must_leave=True))
+            elif entry.phase in _RELEASED_PHASES:
+                self._placement.move(entry, Phase.HELD)
+        for follower in self._followers.of(home):
+            follower.wake_lazily(follower)  # Its stream then checks the caller's access again.
+
+    def _resume(self, home: Home) -> None:
+        home.is_suspended = False
+        home.put(SUSPENDED_KEY, None)
+        home.resumed_ms = self._clock.wall_ms()
+        held = [each for each in self._table.entries_of(home) if each.phase is Phase.HELD]
+        for entry in sorted(held, key=attrgetter("sequence")):
+            self._placement.release(entry)
+        for name in names_of(home):
+            self._schedules.touch(home, name)

@@ -1,0 +1,163 @@
+"""Act on the timers that are due. Pure.
+
+One call does about a page of work, so that many timers with one time do not block the event loop. What is left stays
+due, and the next tick follows at once.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from dataclasses import dataclass, field
+from typing import assert_never
+
+from coordinator.common.model.keys import TIMER_PREFIX
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations.expiry import Expiry
+from worker_agent.tasks.owner.operations.propagation import Propagation
+from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.requests import Recheck
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.retention import Retention
+from worker_agent.tasks.owner.schedules import Schedules
+from worker_agent.tasks.owner.store.home import Home, Shard
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.rows import PAGE_ROWS
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
+from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
+
+_ROWS_PER_VISIT = 3
+"""About how many due timer rows a schedule keeps during a visit."""
+
+
+@dataclass
+class _Page:
+    """The work on one page of a home's timer rows."""
+
+    home: Home
+    now_ms: int
+    spent_rows: int = 0
+    schedules: dict[str, list[TimerKey]] = field(default_factory=dict)
+    """The timers that have fired, by the name of their schedule."""
+    awaiting_ids: list[str] = field(default_factory=list)
+    """The suspended tasks that should ask about the tasks that they await."""
+
+
+class Wakeups:
+    """Fires the timers of one shard."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        shard: Shard,
+        table: TaskTable,
+        timers: Timers,
+        placement: Placement,
+        propagation: Propagation,
+        expiry: Expiry,
+        schedules: Schedules,
+        residents: Residents,
+        retention: Retention,
+        thread_deletion: ThreadDeletion,
+    ) -> None:
+        self._context = context
+        self._shard = shard
+        self._table = table
+        self._timers = timers
+        self._placement = placement
+        self._propagation = propagation
+        self._expiry = expiry
+        self._schedules = schedules
+        self._residents = residents
+        self._retention = retention
+        self._thread_deletion = thread_deletion
+
+    def fire(self) -> None:
+        """Tell the relatives of the tasks that have just ended, and act on the due timers."""
+        now_ms = self._context.clock.wall_ms()
+        room = PAGE_ROWS
+        if self._propagation.started:
+            room -= self._propagation.tell_started(room)
+        heap = self._timers.heap
+        while room > 0 and self._shard.is_loaded and heap and heap[0].at_ms <= now_ms:
+            alarm = heapq.heappop(heap)
+            room -= 1
+            if isinstance(alarm.target, LiveTask):
+                self._fire_entry(alarm.target, now_ms)
+            elif alarm.is_current:
+                room -= self._fire_home(alarm.target, now_ms)
+
+    def _fire_entry(self, entry: LiveTask, now_ms: int) -> None:
+        if entry.phase in (None, Phase.RUNNING, Phase.TAKEN):  # It no longer waits.
+            return
+        if entry.expires_ms <= now_ms:
+            self._expiry.expire_queued(entry)
+        elif entry.phase is Phase.SUSPENDED and entry.due_ms <= now_ms:
+            self._placement.wake(entry.home, self._table.row_of(entry))
+        elif entry.phase is Phase.DELAYED and entry.due_ms <= now_ms:
+            self._placement.release(entry)
+
+    def _fire_home(self, home: Home, now_ms: int) -> int:
+        """Act on a page of a home's due timer rows, and return the number of rows that this has touched."""
+        page = _Page(home, now_ms)
+        home.timer_ms = math.inf
+        # The rows of a schedule stay until its visit ends, and must not keep later timers out of the page.
+        visited = self._schedules.visits_of(home)
+        limit = PAGE_ROWS + _ROWS_PER_VISIT * len(visited)
+        keys = home.keys(TIMER_PREFIX, limit)
+        next_ms = now_ms if len(keys) == limit else math.inf
+        for key in keys:
+            timer = TimerKey.parse(key)
+            if timer.at_ms > now_ms or page.spent_rows >= PAGE_ROWS:
+                next_ms = timer.at_ms
+                break
+            if timer.kind is TimerKind.SCHEDULE and timer.name in visited:
+                continue
+            self._fire_row(page, timer)
+            page.spent_rows += 1
+            home.cut()
+        self._timers.arm(home, next_ms)
+
+        for name, fired in page.schedules.items():
+            self._schedules.start_visit(home, name, fired)
+        if page.awaiting_ids:
+            self._context.jobs.append(Recheck(self._shard, page.awaiting_ids))
+        return page.spent_rows
+
+    def _fire_row(self, page: _Page, timer: TimerKey) -> None:
+        home = page.home
+        match timer.kind:
+            case TimerKind.TASK:
+                self._fire_task(page, timer)
+            case TimerKind.SCHEDULE:
+                if home.is_suspended:  # Resuming visits every schedule.
+                    self._timers.delete(home, timer)
+                else:
+                    page.schedules.setdefault(timer.name, []).append(timer)
+            case TimerKind.RESIDENT:
+                self._timers.delete(home, timer)
+                self._residents.wake(home, timer.name)
+            case TimerKind.THREAD_DELETION:
+                self._timers.delete(home, timer)
+                page.spent_rows += self._thread_deletion.delete_page(home, timer.name)
+            case TimerKind.LOG_DELETION:
+                page.spent_rows += self._retention.delete_log_page(home, timer.name)
+            case _:
+                assert_never(timer.kind)
+
+    def _fire_task(self, page: _Page, timer: TimerKey) -> None:
+        home = page.home
+        row = self._table.row(home, home.task_id(timer.task_token))
+        if row is None or row.timer_unix_ms != timer.at_ms:  # An earlier timer of this page has changed the task.
+            self._timers.delete(home, timer)
+        elif row.HasField("told_until"):
+            page.spent_rows += self._propagation.tell_page(home, row)
+        elif row.task.expires_unix_ms <= page.now_ms:
+            self._expiry.expire(home, row)
+        else:
+            self._placement.place(home, row)
+            if row.task.wait.children:  # It is still suspended, so this timer was for polling.
+                page.awaiting_ids.append(row.task.id)

@@ -1,0 +1,184 @@
+"""Send *letters*, the messages from one task to another. Pure. operations/inbox.py applies them.
+
+A letter submits a child, sends a signal, cancels a task, asks for an outcome (`watch`) or announces one (`wake`).
+
+A letter for the sender's own home is applied in the same write. Any other is stored as an outbox row, and is resent
+until it is answered. Applying a letter twice changes nothing. Each destination (a key hash) has its own job that sends
+its letters in order, so a destination that is down delays no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.features.tasks import model
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.requests import SendLetters
+from worker_agent.tasks.owner.store import sequences
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, OUTBOX
+from worker_agent.tasks.owner.store.sequences import Sequences
+
+PAGE_LETTERS = 16
+OnReply = Callable[[AttemptReply], None]
+
+
+def addressee(letter: Letter) -> str:
+    """Return the id of the task that a letter is for."""
+    return letter.submission.id or letter.signal.id or letter.cancel or letter.watch or letter.wake
+
+
+class LetterKey(NamedTuple):
+    """The key of an outbox row."""
+
+    key_hash: int
+    sequence: int
+
+    @classmethod
+    def parse(cls, key: str) -> LetterKey:
+        """Read a stored key."""
+        key_hash, sequence = key.removeprefix(OUTBOX).split("/")
+        return cls(int(key_hash, 16), int(sequence, 16))
+
+    def encode(self) -> str:
+        """Return the key to store."""
+        return f"{_prefix_of(self.key_hash)}{self.sequence:014x}"
+
+
+@dataclass(eq=False)
+class Destination:
+    """A key hash that a `SendLetters` job is sending one home's letters to."""
+
+    on_reply: dict[str, OnReply] = field(default_factory=dict)
+    """By the key of a letter, who waits for its reply."""
+
+
+class Outbox:
+    """The undelivered letters of one shard."""
+
+    apply_here: Callable[[Letter], AttemptReply]
+    """Applies a letter for the sender's own home. `Owner` sets it, because applying a letter can post others."""
+
+    def __init__(self, context: OwnerContext, *, sequences: Sequences, followers: Followers) -> None:
+        self._context = context
+        self._sequences = sequences
+        self._followers = followers
+        self.destinations: dict[Home, dict[int, Destination]] = {}
+        """By home and key hash. A home is here only while it is sending."""
+        self._unborn: dict[Home, dict[str, set[str]]] = {}
+        """By home and sender, the keys of the undelivered letters that create its committed children."""
+
+    def post(self, home: Home, letter: Letter, on_reply: OnReply | None = None) -> None:
+        """Send a letter. `on_reply` is not called if the owner changes first. Raises TaskNotFound for a bad id."""
+        key_hash = model.task_hash(addressee(letter))
+        if key_hash == home.hash:
+            reply = self.apply_here(letter)
+            if on_reply:
+                on_reply(reply)
+            return
+        key = LetterKey(key_hash, self._sequences.next(self._context.clock.wall_ms())).encode()
+        home.put(key, letter.SerializeToString())
+        destination = self._start_sending(home, key_hash)
+        if on_reply:
+            destination.on_reply[key] = on_reply
+        elif letter.HasField("submission"):
+            by_sender = self._unborn.setdefault(home, {})
+            by_sender.setdefault(letter.sender_id, set()).add(key)
+
+    def has_unborn_children(self, home: Home, task_id: str) -> bool:
+        """Return whether a task's readers must not see its end yet: its result may name a child that does not exist."""
+        return task_id in self._unborn.get(home, ())
+
+    def load(self, home: Home) -> None:
+        """Start sending the letters that an earlier owner has left."""
+        after = ""
+        while first := home.scan(OUTBOX, after, 1):
+            key_hash = LetterKey.parse(first[0].key).key_hash
+            self._start_sending(home, key_hash)
+            prefix = _prefix_of(key_hash)
+            after = prefix + AFTER_HEX
+            (last,) = home.scan_back(prefix, after, 1)
+            self._sequences.note(LetterKey.parse(last.key).sequence)  # Later letters must sort after these.
+
+    def forget(self, home: Home) -> None:
+        """Stop sending a home's letters."""
+        self.destinations.pop(home, None)
+        self._unborn.pop(home, None)
+
+    def _start_sending(self, home: Home, key_hash: int) -> Destination:
+        destinations = self.destinations.setdefault(home, {})
+        if key_hash not in destinations:
+            destinations[key_hash] = Destination()
+            self._context.jobs.append(SendLetters(home, key_hash))
+        return destinations[key_hash]
+
+    # For the job that sends to one destination
+
+    def destination(self, home: Home, key_hash: int) -> Destination | None:
+        """Return what stands for the current job, or None if there should be none."""
+        return self.destinations.get(home, {}).get(key_hash)
+
+    def next_page(self, home: Home, key_hash: int) -> dict[str, Letter]:
+        """Return the oldest letters for a destination by key, which may be sent once they are durable.
+
+        If there are none, the job must stop. The next letter starts another.
+        """
+        rows = [] if home.generation.is_erasing else home.scan(_prefix_of(key_hash), limit=PAGE_LETTERS)
+        if not rows:
+            self._stop_sending(home, key_hash)
+            return {}
+        page = {}
+        for stored in next(model.batches(rows, lambda each: len(each.value))):
+            letter = Letter.FromString(stored.value)
+            if letter.submission.delay_s:
+                posted_ms = LetterKey.parse(stored.key).sequence // sequences.PER_MS
+                _shorten_delay(letter.submission, max(0, self._context.clock.wall_ms() - posted_ms) / 1000)
+            page[stored.key] = letter
+        return page
+
+    def _stop_sending(self, home: Home, key_hash: int) -> None:
+        destinations = self.destinations.get(home, {})
+        destinations.pop(key_hash, None)
+        if not destinations:
+            self.destinations.pop(home, None)
+
+    def on_delivered(self, home: Home, key_hash: int, replies: dict[str, AttemptReply]) -> None:
+        """Delete letters that have been answered, and pass the replies on. `replies` is by the letters' keys."""
+        if not home.generation.is_erasing:  # Otherwise the rows are being deleted, and nobody waits.
+            destination = self.destination(home, key_hash)
+            for key, reply in replies.items():
+                home.put(key, None)
+                if destination and key in destination.on_reply:
+                    on_reply = destination.on_reply.pop(key)
+                    on_reply(reply)
+        self._release_senders(home, list(replies))
+
+    def on_unreachable(self, home: Home) -> None:
+        """Show readers the ends of a home's tasks even without their children, because a destination is unavailable."""
+        self._release_senders(home, [key for keys in self._unborn.get(home, {}).values() for key in keys])
+
+    def _release_senders(self, home: Home, keys: Sequence[str]) -> None:
+        by_sender = self._unborn.get(home, {})
+        for task_id, undelivered in list(by_sender.items()):
+            undelivered.difference_update(keys)
+            if not undelivered:
+                del by_sender[task_id]
+                self._followers.notify(home, task_id)
+        if not by_sender:
+            self._unborn.pop(home, None)
+
+
+def _prefix_of(key_hash: int) -> str:
+    return f"{OUTBOX}{key_hash:016x}/"
+
+
+def _shorten_delay(child: TaskSubmission, elapsed_s: float) -> None:
+    """Make a child's delay and deadline count from its parent's commit, and not from the delivery."""
+    child.delay_s = max(0, child.delay_s - elapsed_s)
+    if child.deadline_s:  # A deadline that does not exceed the delay would be refused.
+        child.deadline_s = max(child.deadline_s - elapsed_s, child.delay_s + 0.001)

@@ -1,0 +1,72 @@
+"""Keep serial tasks in order. Pure.
+
+A *line* is a FIFO queue of one user's serial tasks, of which only the head may run. A task joins its line when it is
+due, and stays at the head through its retries. It leaves when it ends, when it is paused, when it is suspended at a
+commit point, or when it is interrupted and requeued behind a newer message ("steps aside").
+
+Lines exist only in memory. Each task's row has the name of its line and its place, from which a new owner builds them.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import Line, LiveTask
+
+SEARCHED_MAX = 1_000
+"""The most tasks of a line that one request examines."""
+
+
+class Lines:
+    """The lines of one shard."""
+
+    def __init__(self) -> None:
+        self.by_home: dict[Home, dict[str, Line]] = {}
+        """By home and name. No line is empty, and a home without lines is left out."""
+
+    def name_for(self, entry: LiveTask, row: TaskRow) -> str:
+        """Return the name of the line that a serial task should join. Only a pool's line has no slash in its name."""
+        task = row.task
+        if task.is_serial_in_thread and task.thread:  # A thread has one line for all pools.
+            return f"/{task.thread}"
+        if row.traits.has_own_line:
+            return f"//{task.name}"
+        if entry.stage:  # If the stages of a pipeline shared a line, back pressure could deadlock.
+            return entry.stage
+        # If a deployment has moved this task name to another pool, stay behind the earlier tasks of that name.
+        for line in self.by_home.get(entry.home, {}).values():
+            is_of_other_pool = line.name != entry.pool and "/" not in line.name
+            if is_of_other_pool and line.names[entry.name]:
+                return line.name
+        return entry.pool
+
+    def find(self, entry: LiveTask, row: TaskRow) -> Line | None:
+        """Return the line that a serial task would join, if it exists."""
+        return self.by_home.get(entry.home, {}).get(self.name_for(entry, row))
+
+    def join(self, entry: LiveTask, name: str) -> Line:
+        """Add a task to the end of a line, and return that."""
+        lines = self.by_home.setdefault(entry.home, {})
+        if name not in lines:
+            lines[name] = Line(name)
+        line = lines[name]
+        line.tasks[entry] = None
+        line.names[entry.name] += 1
+        entry.line = line
+        return line
+
+    def remove(self, entry: LiveTask, line: Line) -> None:
+        """Take a task out of its line. `Placement.leave_line` also lets the next task run."""
+        entry.line = None
+        del line.tasks[entry]
+        line.names[entry.name] -= 1
+        line.reserved.pop(entry, None)
+        if not line.tasks:
+            lines = self.by_home[entry.home]
+            del lines[line.name]
+            if not lines:
+                del self.by_home[entry.home]
+
+    def forget(self, home: Home) -> None:
+        """Drop a home's lines."""
+        self.by_home.pop(home, None)

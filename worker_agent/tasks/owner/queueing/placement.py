@@ -1,0 +1,299 @@
+"""Put a task that is not running where its state belongs. Pure.
+
+Every change of such a task's state ends in `place`, which stores the row and chooses one of three places:
+
+- A finished task goes to `on_finished`.
+- A task that is due is in memory. `release` gives it to the dispatcher once nothing holds it back.
+- Any other task is only rows and a timer, unless `_stays_in_memory`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.features.tasks import model
+from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.queueing.lines import Lines
+from worker_agent.tasks.owner.requests import Recheck
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.store import journal
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.table import NEVER_STORED, TaskTable
+from worker_agent.tasks.owner.store.timers import Timers
+
+IN_MEMORY_MS = 300_000
+"""A task stays in memory through a retry's delay, or a wait under a deadline, of up to this length."""
+RECHECK_MS_MIN = 3_000
+RECHECK_MS_MAX = 3_600_000
+"""Bounds of the interval at which a suspended task polls the tasks that it awaits. The interval doubles each time."""
+OUTPUT_OFFSET_MAX = 1 << 29
+
+
+class Placement:
+    """Moves the tasks of one shard between the disk, their lines and the dispatcher's queues."""
+
+    on_finished: Callable[[Home, TaskRow, LiveTask | None], None]
+    """Stores a task that has reached a final state. `Owner` sets it, because one task's end can place others."""
+
+    def __init__(
+        self,
+        context: OwnerContext,
+        *,
+        table: TaskTable,
+        timers: Timers,
+        sequences: Sequences,
+        lines: Lines,
+        residents: Residents,
+        followers: Followers,
+    ) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._dispatcher = context.dispatcher
+        self._table = table
+        self._timers = timers
+        self._sequences = sequences
+        self._lines = lines
+        self._residents = residents
+        self._followers = followers
+        self._parked: list[QueueEntry] = []
+
+    # Placing
+
+    def add(self, entry: LiveTask, row: TaskRow) -> None:
+        """Store and place a new task, which has its sequence number."""
+        task = row.task
+        row.index = NEVER_STORED
+        entry.sequence = task.sequence
+        if len(task.arguments) > journal.INLINE_CHARS:
+            journal.move_arguments_out(entry.home, row)
+        self._table.entries[task.id] = entry
+        self._dispatcher.pool(task.pool).on_submitted(entry)
+        self.place(entry.home, row)
+
+    def place(self, home: Home, row: TaskRow) -> None:
+        """Store a task that has changed state and is not running, and put it where its new state belongs."""
+        task = row.task
+        entry = self._table.entries.get(task.id)
+        if task.state in model.FINAL_STATES:
+            self.on_finished(home, row, entry)
+            return
+        now_ms = self._clock.wall_ms()
+        is_due = task.due_unix_ms <= now_ms
+        if is_due and task.HasField("wait"):
+            lifecycle.wake(task, now_ms)
+        recheck_ms = _recheck_ms(task, now_ms) if task.wait.children else math.inf
+
+        if is_due or (entry and _stays_in_memory(entry, task, now_ms)):
+            entry = self._update_entry(home, task, entry)
+            self._take_place(entry, row)
+            self._timers.set_for_task(home, row, recheck_ms)
+            self._table.store(home, row)
+            self.queue(entry)
+        else:
+            if entry:
+                self.forget(entry)
+            self._timers.set_for_task(home, row, min(task.due_unix_ms, task.expires_unix_ms, recheck_ms))
+            self._table.store(home, row)
+
+    def wake(self, home: Home, row: TaskRow) -> None:
+        """End the wait of a suspended task, and queue it."""
+        lifecycle.wake(row.task, self._clock.wall_ms())
+        self.place(home, row)
+
+    def _update_entry(self, home: Home, task: Task, entry: LiveTask | None) -> LiveTask:
+        """Return a task's entry, which may be new, with the pool and the times that the task has now."""
+        task.pool = self.pool_of(task)
+        if entry is None:
+            entry = LiveTask(task, home, self._table.source)
+            self._table.entries[task.id] = entry
+        elif entry.pool != task.pool:
+            self.move(entry, None)
+            entry.pool = task.pool
+        entry.due_ms = task.due_unix_ms
+        entry.expires_ms = task.expires_unix_ms
+        entry.is_suspended = task.HasField("wait")
+        if task.attempts:
+            entry.resident = task.awaited_resident
+            self._dispatcher.pool(entry.pool).track(entry, task)
+        return entry
+
+    def _take_place(self, entry: LiveTask, row: TaskRow) -> None:
+        """Give a task a place behind its user's other tasks, unless it has one. A serial task joins its line."""
+        if entry.is_suspended and not entry.line:  # It gets a new place when it wakes.
+            row.place = 0
+            row.line = ""
+        elif not row.place or (row.task.serial and not entry.line):
+            row.place = self._sequences.next()
+            if row.task.serial:
+                row.line = self._lines.name_for(entry, row)
+                self._lines.join(entry, row.line)
+
+    def pool_of(self, task: Task) -> str:
+        """Return the pool that should run a task. A deployment may have moved its name."""
+        definitions = self._context.catalog.tasks
+        return definitions[task.name].pool if task.name in definitions else task.pool
+
+    # The phases of a task in memory
+
+    def queue(self, entry: LiveTask) -> None:
+        """Release a stored task if it is due, or let it wait for its time."""
+        self._timers.unarmed.append(entry)
+        if entry.is_suspended:  # Even if it is due: its row must change too, and only `place` ends a wait.
+            self.move(entry, Phase.SUSPENDED)
+        elif entry.due_ms <= self._clock.wall_ms():
+            self.release(entry)
+        else:
+            self.move(entry, Phase.DELAYED)
+            if entry.line:
+                entry.line.held_until_ms = entry.due_ms
+
+    def release(self, entry: LiveTask) -> None:
+        """Make a due task ready, unless its line, its user's suspension or its resident holds it back."""
+        line = entry.line
+        if line and entry.phase is Phase.SUSPENDED:
+            line.held_until_ms = self._clock.wall_ms()
+        if line and line.head is not entry:
+            self._wait_behind(entry, line.head)
+        elif entry.home.is_suspended:
+            self.move(entry, Phase.HELD)
+        elif entry.resident or entry.instance_id or entry.home in self._residents.by_home:
+            self._residents.route(entry)
+        else:
+            self._dispatcher.pool(entry.pool).release(entry)
+
+    def _wait_behind(self, entry: LiveTask, head: LiveTask) -> None:
+        self.move(entry, Phase.SERIAL)
+        if head.attempt:
+            head.attempt.ask_to_yield()
+            may_await_entry = bool(head.attempt.awaited)
+        else:
+            may_await_entry = head.phase is Phase.SUSPENDED
+        shard = entry.home.shard
+        if may_await_entry and shard.is_loaded:  # That would be a deadlock, which the recheck finds.
+            self._context.jobs.append(Recheck(shard, [head.id]))
+
+    def move(self, entry: QueueEntry, phase: Phase | None) -> None:
+        """Change the phase of a task in memory. None takes it out of the dispatcher."""
+        self._dispatcher.pool(entry.pool).move(entry, phase)
+
+    def resume(self, entry: LiveTask, version: str = "") -> None:
+        """Try a paused task again now, on an instance with this version of the app if there is one."""
+        if entry.is_suspended:
+            entry.due_ms = self._clock.wall_ms()
+            entry.version = version
+            self._timers.unarmed.append(entry)
+        elif entry.attempt and version:  # It is being tried on the old code, and is probably blocked again.
+            entry.attempt.ask_to_yield()
+
+    def park(self, entry: QueueEntry) -> None:
+        """Take a ready task out of its queue until `unpark_all`."""
+        self.move(entry, Phase.STALLED)
+        self._parked.append(entry)
+
+    def unpark_all(self) -> None:
+        """Make the parked tasks ready again."""
+        parked = self._parked
+        self._parked = []
+        for entry in parked:
+            if entry.phase is Phase.STALLED:  # Otherwise it has ended or been held since.
+                self.move(entry, Phase.READY)
+
+    def follow_catalog(self) -> None:
+        """Move the queued tasks whose names a deployment has moved to another pool, and update residents' memory."""
+        pools = {name: each.pool for name, each in self._context.catalog.tasks.items()}
+        for entry in self._table.entries.values():
+            if entry.is_resident:
+                self._residents.update_memory(entry)
+            pool = pools.get(entry.name, entry.pool)
+            if pool != entry.pool and not entry.attempt:
+                self._change_pool(entry, pool)
+
+    def _change_pool(self, entry: LiveTask, pool: str) -> None:
+        # A throttle and a pause belong to the old pool, which would not end them for a task that has left.
+        phase = Phase.READY if entry.phase is Phase.THROTTLED else entry.phase
+        if entry in self._dispatcher.pool(entry.pool).obstacles.paused:
+            self.resume(entry)
+        self.move(entry, None)
+        entry.pool = pool
+        self.move(entry, phase)
+
+    # Leaving
+
+    def forget(self, entry: LiveTask, outputs: int = 0) -> None:
+        """Take a task out of memory. The caller must store its row. `outputs` is as for `leave_line`."""
+        self.move(entry, None)
+        del self._table.entries[entry.id]
+        if entry.home in self._residents.by_home:
+            self._residents.forget_turn(entry)
+        if entry.line:
+            self.leave_line(entry, outputs)
+
+    def leave_line(self, entry: LiveTask, outputs: int) -> None:
+        """Remove a task from its line, if any. If it was the head, free its reserved messages and release the next.
+
+        `outputs` is the number of the task's output entries, which the readers of those messages may have seen.
+        """
+        line = entry.line
+        if line is None:
+            return
+        was_head = line.head is entry
+        self._lines.remove(entry, line)
+        if not was_head or not line.tasks:
+            return
+        reserved = line.reserved
+        line.reserved = {}
+        for message, unstored_outputs in reserved.items():
+            self._give_back(message, outputs + unstored_outputs)
+        # Giving messages back may have ended them all, or released the first.
+        if line.tasks and line.head.phase is Phase.SERIAL:
+            self.release(line.head)
+
+    def _give_back(self, message: LiveTask, taker_outputs: int) -> None:
+        """Let a message run by itself, because the task that took it has left without committing."""
+        home = message.home
+        row = self._table.row_of(message)
+        task = row.task
+        now_ms = self._clock.wall_ms()
+        lifecycle.move(task, lifecycle.WAITING)
+        self._followers.notify(home, task.taker_id)
+        task.taker_id = ""
+        # The message's readers have seen the taker's output. Reserve one more position, for its retraction.
+        if taker_outputs:
+            task.output_offset = min(task.output_offset + taker_outputs + 1, OUTPUT_OFFSET_MAX)
+        if task.cancel_requested:
+            lifecycle.finish(row, lifecycle.CANCELLED, now_ms, error=lifecycle.CANCEL_REASON)
+        elif not task.has_deadline:
+            task.expires_unix_ms = max(task.expires_unix_ms, now_ms + lifecycle.ttl_ms(task))
+        self.place(home, row)
+        self._followers.notify(home, task.id)
+
+
+def _recheck_ms(task: Task, now_ms: int) -> int:
+    """Return when a suspended task next asks about the tasks that it awaits."""
+    waited_ms = now_ms - task.attempts[-1].finished_unix_ms
+    return now_ms + min(max(waited_ms, RECHECK_MS_MIN), RECHECK_MS_MAX)
+
+
+def _stays_in_memory(entry: LiveTask, task: Task, now_ms: int) -> bool:
+    """Return whether a task that is not due stays in memory, because it is in a line or is needed again soon."""
+    if entry.line:
+        return True
+    if entry.is_resident:  # Turns look for their resident's task in memory.
+        return True
+    if task.outage_unix_ms or task.pauses:  # Alerts need these tasks, and a deployment resumes the paused ones.
+        return True
+    if not task.attempts:
+        return False
+    # Serial tasks are excluded: in memory, one would rejoin its line before it is due.
+    if entry.continues and not task.serial:
+        return task.expires_unix_ms - now_ms <= IN_MEMORY_MS
+    is_retry = not task.HasField("wait")
+    return is_retry and task.due_unix_ms - now_ms <= IN_MEMORY_MS

@@ -1,0 +1,144 @@
+"""Describe single tasks. Pure. A result is a copy, so changing it changes no row."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from coordinator.api.v1.dispatch_pb2 import TaskStatus
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, Task, TaskQuestion, TaskSubmission
+from coordinator.common.model.errors import InvalidRequest, TaskNotFound
+from coordinator.common.model.scope import Scope
+from coordinator.features.tasks import model
+from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner import lifecycle, questions
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.reading.reasons import Reasons
+from worker_agent.tasks.owner.store import indexes, journal
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.indexes import Index, IndexEntry
+from worker_agent.tasks.owner.store.live import awaited_ids
+from worker_agent.tasks.owner.store.rows import LINES, OUTPUTS, PAGE_ROWS, STEPS
+from worker_agent.tasks.owner.store.table import TaskTable
+
+LOGS = {"steps": STEPS, "outputs": OUTPUTS, "lines": LINES}
+
+
+class IndexPage(NamedTuple):
+    """Some tasks of one index, oldest first."""
+
+    rows: list[TaskRow]
+    after: str
+    """Where the next page starts; empty at the end."""
+
+
+def covers(scope: Scope, task: Task) -> bool:
+    """Return whether a caller may know of a task."""
+    return scope.covers(task.user, task.pipeline.definition.name or task.name)
+
+
+class Queries:
+    """Answers questions about one shard's tasks."""
+
+    def __init__(self, context: OwnerContext, *, table: TaskTable, reasons: Reasons) -> None:
+        self._context = context
+        self._table = table
+        self._reasons = reasons
+
+    def describe(self, home: Home, row: TaskRow, task_id: str) -> Task:
+        """Return a task's full record, including why it is waiting, with `task_id` as its id."""
+        task = self.explain(row)
+        task.id = task_id
+        task.arguments = "" if task.next_task_id else journal.read_arguments(home, row)
+        if row.signal_ids:
+            task.last_signal_id = row.signal_ids[-1]
+        if task.taker_id:
+            task.result = self.result_of(home, row.task)
+        del task.questions[:]
+        task.questions.extend(self.open_questions(home, row.task))
+        return task
+
+    def explain(self, row: TaskRow) -> Task:
+        """Return a task's stored record, with what only memory knows: why it waits, for what, and in which pool."""
+        task = Task()
+        task.CopyFrom(row.task)
+        if task.state in model.FINAL_STATES:
+            return task
+        task.waiting_reason = self._reasons.waiting_reason(task)
+        entry = self._table.entries.get(task.id)
+        if entry:
+            task.pool = entry.pool
+            if entry.attempt and entry.attempt.report.HasField("wait"):
+                task.wait.CopyFrom(entry.attempt.report.wait)
+        return task
+
+    def result_of(self, home: Home, task: Task) -> str:
+        """Return a task's result. A taken message has the result of the task that took it."""
+        is_merged = task.taker_id and task.state == lifecycle.SUCCEEDED
+        taker = self._table.row(home, task.taker_id) if is_merged else None
+        return taker.task.result if taker else task.result
+
+    def open_questions(self, home: Home, task: Task) -> list[TaskQuestion]:
+        """Return a task's unanswered questions to its user. A taken message has those of the task that took it."""
+        taker = self._table.row(home, task.taker_id) if task.state == lifecycle.TAKEN else None
+        return questions.unanswered(taker.task if taker else task)
+
+    def status_of(self, task_id: str) -> TaskStatus:
+        """Return a task's state, and the ids of the tasks that it waits for. A task that is not found has no state."""
+        try:
+            home, row = self._table.find(task_id)
+        except TaskNotFound:
+            return TaskStatus(id=task_id)
+        task = row.task
+        entry = self._table.entries.get(task_id)
+        state = self._table.current(home, row).task.state
+        status = TaskStatus(id=task_id, name=task.name, state=state, parent_id=task.parent_id)
+        awaited = awaited_ids(task, entry)
+        if task.next_task_id:
+            status.waits_for.append(task.next_task_id)
+        elif task.state == lifecycle.TAKEN:
+            status.waits_for.append(task.taker_id)
+            status.is_in_line = True
+        elif entry and entry.line and entry.phase is Phase.SERIAL:
+            status.waits_for.append(entry.line.head.id)
+            status.is_in_line = True
+        elif awaited and not task.cancel_requested:  # A cancelled task is about to stop waiting.
+            status.waits_for.extend(awaited)
+            status.attempt = task.attempts[-1].number
+        return status
+
+    def index_page(self, home: Home, index: Index, after: str) -> IndexPage:
+        """Return the tasks of an index that follow the key `after`."""
+        page = home.scan(indexes.prefix_of(index), after)
+        rows = [self._table.row(home, IndexEntry.parse(home, stored.key).task_id) for stored in page]
+        return IndexPage([row for row in rows if row], page[-1].key if len(page) == PAGE_ROWS else "")
+
+    def read_journal(self, home: Home, row: TaskRow, *, log: str, after: int) -> ReadJournalResponse:
+        """Return a page of one of a task's logs. Raises InvalidRequest."""
+        if log not in LOGS:
+            raise InvalidRequest(f"unknown journal log {log[:100]!r}; use {', '.join(LOGS)}")
+        attempt = self._table.attempt_of(row.task.id)
+        if attempt and attempt.unsaved.size_bytes:
+            self._table.save(home, row)
+        response = ReadJournalResponse(count=journal.log_length(row, LOGS[log]))
+        for index, stored in enumerate(journal.read_log(home, row, LOGS[log], after=after), after + 1):
+            try:
+                entry = JournalEntry.FromString(stored)
+            except DecodeError:  # An instance can write anything into its journal.
+                entry = JournalEntry()
+            entry.index = index
+            entry.child_id = self._child_id(row.task, entry)
+            response.entries.append(entry)
+        return response
+
+    def _child_id(self, parent: Task, entry: JournalEntry) -> str:
+        """Return the id of the child that an entry submits, or "". It is computed, so that no entry can forge one."""
+        child = Child.of(entry) if entry.name.startswith(ENTRY_PREFIX) else None
+        if not child:
+            return ""
+        key = lifecycle.child_key(parent, child.key)
+        submission = TaskSubmission(name=child.name, user=child.user, parent_id=parent.id, idempotency_key=key)
+        return self._context.new_task_id(submission)

@@ -1,0 +1,144 @@
+"""Explain why a task is not making progress. Pure.
+
+An *obstacle* is a reason that a waiting caller is told without asking: an outage, a pause or a suspended user. One
+cause always has one text, so a follower can compare texts to see whether it has news.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from itertools import islice
+
+from coordinator.api.v1.task_pb2 import Task, WakeCondition
+from coordinator.features.tasks.model import CAUSE
+from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.dispatcher.obstacles import cause_of
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt, awaited_ids
+from worker_agent.tasks.owner.store.table import TaskTable
+
+CHILDREN_EXAMINED = 5
+RELATIVES_DEPTH_MAX = 3
+"""A caller learns of the outages and pauses of descendants down to this level."""
+SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
+_AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
+
+
+class Reasons:
+    """Explains the waits of one shard's tasks."""
+
+    def __init__(self, dispatcher: Dispatcher, *, homes: Homes, table: TaskTable, residents: Residents) -> None:
+        self._dispatcher = dispatcher
+        self._homes = homes
+        self._table = table
+        self._residents = residents
+
+    def obstacle(self, task: Task, depth: int = 0) -> str:
+        """Describe the outage, pause or suspension that blocks a task or one that it awaits, or return ""."""
+        home = self._homes.by_name.get(task.user)
+        if home and home.is_suspended:
+            return SUSPENDED_REASON
+        entry = self._table.entries.get(task.id)
+        if depth < RELATIVES_DEPTH_MAX:
+            for child_id in islice(awaited_ids(task, entry), CHILDREN_EXAMINED):
+                child = self._table.row(self._table.gate_of(task.id), child_id)  # Only the same user's.
+                reason = self.obstacle(child.task, depth + 1) if child else ""
+                if reason:
+                    return f"it awaits task {child_id}: {reason}"
+        if entry is None:
+            return ""
+        if entry.attempt:
+            fault = entry.attempt.report.provider_fault
+            return f"{_AWAITS_PROVIDER}{CAUSE}{fault}" if fault else ""
+        return self._queued_obstacle(task, entry)
+
+    def _queued_obstacle(self, task: Task, entry: LiveTask) -> str:
+        head = entry.line.head if entry.line else entry
+        cause = self._provider_fault(head) if head is not entry else ""
+        if cause:
+            return f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
+        if task.outage_unix_ms:
+            # If no instance could run the retry, the provider is not what the task waits for.
+            lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).usable_offers()
+            if not lacks_instance:
+                return f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}"
+        if task.pauses and entry.is_suspended:
+            return f"it is paused until the app's code can replay it{CAUSE}{cause_of(task)}"
+        return ""
+
+    def _provider_fault(self, entry: LiveTask) -> str:
+        """Return why a task waits for a provider, between two attempts or within one, or ""."""
+        if entry.attempt and entry.attempt.report.provider_fault:
+            return entry.attempt.report.provider_fault
+        return cause_of(self._table.row_of(entry).task) if entry.is_in_outage else ""
+
+    def waiting_reason(self, task: Task) -> str:
+        """Explain why an unfinished task is not making progress, or return "" if it is."""
+        obstacle = self.obstacle(task)
+        if obstacle:
+            return obstacle
+        entry = self._table.entries.get(task.id)
+        if entry and entry.attempt:
+            return _running_reason(entry.attempt)
+        if task.state == lifecycle.TAKEN:
+            return f"task {task.taker_id} has taken it into its turn"
+        if task.HasField("wait"):
+            return _describe_wait(task.wait)
+        if entry is None or entry.phase is Phase.DELAYED:
+            return _describe_delay(task, self._dispatcher.clock.wall_ms())
+        return self._due_reason(entry)
+
+    def _due_reason(self, entry: LiveTask) -> str:
+        if entry.phase is Phase.SERIAL and entry.line:
+            return f"task {entry.line.head.id} of the same user must finish first"
+        resident = self._residents.find(entry.home, entry.resident) if entry.phase is Phase.WAKING else None
+        if resident:
+            reason = self.waiting_reason(self._table.row_of(resident.entry).task) or "it is starting"
+            return f"it waits for resident {entry.resident}: {reason}"
+        if entry.phase is Phase.STALLED:
+            return "its shard does not confirm writes; see `clusterctl status`"
+        if entry.phase is Phase.THROTTLED:
+            if entry.next_stage and self._dispatcher.is_user_backed_up(entry):
+                return "back pressure: the next stage has a long line of this user's items"
+            return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
+        return self._dispatcher.pool(entry.pool).waiting_reason(entry)
+
+
+def _running_reason(attempt: OwnerAttempt) -> str:
+    # A resident's handler waits for as long as its program runs, which is its progress.
+    if attempt.report.wait.until_unix_ms and not attempt.entry.is_resident:
+        return _describe_wait(attempt.report.wait)
+    if attempt.awaited:
+        return _describe_wait(WakeCondition(children=attempt.awaited))
+    if not attempt.instance.wake:
+        return f"instance {attempt.instance.id} is disconnected; its lease has not ended"
+    return ""
+
+
+def _describe_delay(task: Task, now_ms: int) -> str:
+    delay_s = max(0, task.due_unix_ms - now_ms) / 1000
+    due = f"the next attempt is due in {delay_s:.1f} s"
+    is_over_quota = task.attempts and task.attempts[-1].is_over_quota
+    return f"throttled by a quota; {due}" if is_over_quota else due
+
+
+def _describe_wait(wait: WakeCondition) -> str:
+    until = datetime.fromtimestamp(wait.until_unix_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    parts = []
+    if wait.signals:
+        parts.append(f"it waits for signal {_list_some(map(repr, wait.signals), shown=5)} until {until}")
+    elif wait.until_unix_ms:
+        parts.append(f"it sleeps until {until}")
+    if wait.children:
+        parts.append(f"it awaits the result of task {_list_some(wait.children, shown=1)}")
+    return ", and ".join(parts)
+
+
+def _list_some(names: Iterable[str], *, shown: int) -> str:
+    names = list(names)
+    listed = " or ".join(names[:shown])
+    return f"{listed} and {len(names) - shown} more" if len(names) > shown else listed

@@ -1,0 +1,185 @@
+"""Follow one thread for one reader: its events once they are durable, and the drafts of its turns. Pure.
+
+The cursor is a position in the transcript and nothing else. A draft is provisional, so a reader that reconnects, or
+whose draft a retry has changed, simply gets the whole of it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from coordinator.api.v1.task_pb2 import TaskUpdate, ThreadCursor
+from coordinator.api.v1.thread_pb2 import ThreadRow, TurnRow
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.scope import Scope
+from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.features.tasks.model import CAUSE
+from coordinator.features.threads import model
+from worker_agent.tasks.owner.drafts import Draft, Piece
+from worker_agent.tasks.owner.followers import Followers, Subscriber
+from worker_agent.tasks.owner.reading.reasons import Reasons
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.reader import ThreadReader
+from worker_agent.tasks.owner.threads.turns import draft_of
+
+
+class _SentDraft(NamedTuple):
+    """What a reader has of a turn's draft."""
+
+    id: str
+    pieces: list[Piece]
+    """The draft's own list. If the draft has another one now, something was retracted."""
+    sent_count: int
+
+
+class _Obstacle(NamedTuple):
+    """A turn that waits for a provider or is paused."""
+
+    turn_id: str
+    reason: str
+
+
+class ThreadFollower(Subscriber):
+    """Follows a thread. It ends only with an error, such as when the thread is deleted or the owner is discarded."""
+
+    def __init__(
+        self,
+        home: Home,
+        cursor: ThreadCursor,
+        *,
+        scope: Scope,
+        wake: Callable[[Subscriber], None],
+        table: TaskTable,
+        followers: Followers,
+        threads: ThreadReader,
+        reasons: Reasons,
+    ) -> None:
+        super().__init__(followers, home, wake)
+        self._table = table
+        self._threads = threads
+        self._reasons = reasons
+        self._scope = scope
+        self._thread = model.check_thread_id(cursor.thread)
+        self._position = cursor.after
+        self._head = ThreadRow()
+        """The latest version of the thread's row that is known to be durable."""
+        self._sent: dict[str, _SentDraft] = {}
+        """By turn."""
+        self._is_new = True
+        """Until it has first caught up, the reader may have a draft from an earlier connection."""
+        self._untold: list[_Obstacle] = []
+        self._known: set[_Obstacle] = set()
+        followers.watch(self, {rows.follower_key(self._thread)})
+
+    def on_change(self) -> None:
+        try:
+            head = self._threads.find(self.home, self._thread, self._scope) or ThreadRow()
+            if head.thread.length < max(self._position, self._head.thread.length):  # It has been deleted.
+                raise model.not_found(self._thread)
+        except CoordinatorError as error:
+            self.home.later(self._finish, error)
+        else:
+            self.home.later(self._on_durable, head)
+
+    def _on_durable(self, head: ThreadRow) -> None:
+        if self._is_ending:
+            return
+        self._head = head
+        turn_ids = {each.id for each in head.turns}
+        self._sent = {turn_id: sent for turn_id, sent in self._sent.items() if turn_id in turn_ids}
+        self._followers.watch(self, {rows.follower_key(self._thread), *turn_ids})
+        self._find_obstacles(head)
+        self._wake(self)
+
+    def _find_obstacles(self, head: ThreadRow) -> None:
+        found = set()
+        for turn in head.turns:
+            entry = self._table.entries.get(turn.id)
+            if entry is None or (entry.attempt and not entry.attempt.report.provider_fault):
+                continue
+            reason = self._reasons.obstacle(self._table.row_of(entry).task)
+            if self._scope.user is not None:  # A user must not see the app's exceptions.
+                reason = reason.partition(CAUSE)[0]
+            if reason:
+                found.add(_Obstacle(turn.id, reason))
+        self._untold += sorted(found - self._known)
+        self._known = {each for each in self._known | found if each.turn_id in self._table.entries}
+
+    def on_output(self) -> None:
+        self.wake_lazily(self)
+
+    def end_erased(self) -> None:
+        self._finish(model.not_found(self._thread))
+
+    def pull(self, update: TaskUpdate) -> None:
+        if isinstance(self._end, CoordinatorError):
+            update.error.CopyFrom(encode_error(self._end))
+            return
+        length = self._head.thread.length
+        if self._position < length:
+            self._pull_events(update)
+        if self._position < length:  # Drafts follow the last event.
+            return
+        for turn in self._head.turns:
+            self._pull_draft(turn, update)
+        if length:
+            self._is_new = False
+        for obstacle in self._untold:
+            update.events.add(type="waiting", turn=obstacle.turn_id, text=obstacle.reason)
+        self._untold = []
+
+    def _pull_events(self, update: TaskUpdate) -> None:
+        head = rows.read_head(self.home, self._thread)
+        if head is None or head.is_deleting or head.sequence != self._head.sequence:
+            return  # It is deleted, which ends this follower once that is durable.
+        length = self._head.thread.length
+        positions = range(self._position + 1, length + 1)[: model.PAGE_EVENTS_DEFAULT]
+        events = rows.read_events(self.home, self._thread, positions)
+        update.events.extend(events)
+        self._position += len(events)
+        if self._position < length:
+            self._wake(self)
+
+    def _pull_draft(self, turn: TurnRow, update: TaskUpdate) -> None:
+        draft = self._find_draft(turn)
+        if draft is None or draft.id != rows.draft_id(
+            turn
+        ):  # With another id, its previous message is not durable yet.
+            return
+        sent = self._sent.get(turn.id)
+        if sent and sent.pieces is draft.pieces:
+            first = sent.sent_count
+            is_reset = False
+        else:
+            first = 0
+            is_reset = True
+        # An empty draft matters only to a reader that may have seen text which has been retracted since.
+        may_have_seen = self._is_new or (sent is not None and sent.id == draft.id)
+        if first < len(draft.pieces) or (is_reset and may_have_seen):
+            update.events.add(
+                type="draft",
+                id=draft.id,
+                turn=turn.id,
+                text=draft.text(first),
+                reasoning=draft.reasoning(first),
+                is_reset=is_reset,
+            )
+        self._sent[turn.id] = _SentDraft(draft.id, draft.pieces, len(draft.pieces))
+
+    def _find_draft(self, turn: TurnRow) -> Draft | None:
+        """Return a turn's draft, unless it cannot have changed."""
+        entry = self._table.entries.get(turn.id)
+        if entry and entry.draft:
+            return entry.draft
+        is_running = entry and entry.attempt
+        if turn.id in self._sent and not is_running:
+            return None
+        row = self._table.row(self.home, turn.id)
+        if row is None:
+            return None
+        # The entry keeps this draft, so build it from the thread as it is now, and not from the durable head.
+        found = rows.find_turn(self.home, row.task)
+        return draft_of(self.home, row, turn=found.turn if found else turn, entry=entry)

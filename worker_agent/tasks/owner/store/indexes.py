@@ -1,0 +1,145 @@
+"""List the tasks that are not in memory, by state and submission time. Pure.
+
+Every `task/` row has exactly one index entry, which is written in the same batch. `TaskRow.index` names the index.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS
+from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, INDEX, RestingKey, index_key
+
+
+class Index(enum.StrEnum):
+    """The KIND in an index key."""
+
+    WAITING = "waiting"
+    DONE = "done"
+    FAILED = "failed"
+    """The dead letters."""
+    EXPIRED = "expired"
+
+
+INDEXED_STATES = {
+    Index.WAITING: {lifecycle.WAITING, lifecycle.TAKEN},
+    Index.DONE: {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.FORWARDED},
+    Index.FAILED: {lifecycle.FAILED},
+    Index.EXPIRED: {lifecycle.EXPIRED},
+}
+INDEX_OF_STATE = {state: index for index, states in INDEXED_STATES.items() for state in states}
+_COUNTED_KINDS = {
+    Index.WAITING: ("delayed", "waiting", "taken"),
+    Index.FAILED: ("failed",),
+    Index.EXPIRED: ("expired",),
+}
+"""The kinds under which a home's totals count the tasks of an index."""
+_SCAN_ROWS_MIN = 2
+_SCAN_ROWS_MAX = 128
+
+
+class IndexEntry(NamedTuple):
+    """What an index key says of a task."""
+
+    sequence: int
+    task_id: str
+
+    @classmethod
+    def parse(cls, home: Home, key: str) -> IndexEntry:
+        """Read one of a home's index keys."""
+        _, sequence, token = key.rsplit("/", 2)
+        return cls(int(sequence, 16), home.task_id(token))
+
+
+class Retained(NamedTuple):
+    """The value of a finished task's index entry. It lets a sweep pass over a task without reading its row."""
+
+    since_ms: int
+    """When its retention period starts."""
+    size_bytes: int
+
+    @classmethod
+    def parse(cls, value: bytes) -> Retained:
+        """Read a stored value."""
+        since_ms, size_bytes = value.split()
+        return cls(int(since_ms), int(size_bytes))
+
+    def encode(self) -> bytes:
+        """Return the value to store."""
+        return b"%d %d" % self
+
+
+class Indexes:
+    """Writes the index entries of one shard."""
+
+    def __init__(self, homes: Homes, settings: TaskSettings) -> None:
+        self._homes = homes
+        self._settings = settings
+
+    def ttl_ms(self, index: str) -> int:
+        """Return how long the finished tasks in an index are kept."""
+        ttl_s = self._settings.dead_letter_ttl_s if index == Index.FAILED else self._settings.result_ttl_s
+        return round(1000 * ttl_s)
+
+    def add(self, home: Home, row: TaskRow, size_bytes: int) -> None:
+        """Add a task to the index that its row names."""
+        task = row.task
+        if home.newest_sequence is not None:
+            home.newest_sequence = max(home.newest_sequence, task.sequence)
+        if task.state not in FINAL_STATES:
+            home.put(index_key(row), b"")
+            return
+        # A forwarded stage of a pipeline item is deleted together with the last stage.
+        since_ms = NEVER_MS if task.next_task_id else task.finished_unix_ms
+        home.put(index_key(row), Retained(since_ms, size_bytes).encode())
+        home.sweep_ms = min(home.sweep_ms, since_ms + self.ttl_ms(row.index))
+        self._homes.set_stored_bytes(home, home.stored_bytes + size_bytes)
+        if self._homes.stored_bytes > self._settings.history_bytes_max:
+            self._homes.on_over_budget()
+
+
+def prefix_of(index: Index) -> str:
+    """Return the key prefix of an index."""
+    return f"{INDEX}{index}/"
+
+
+def may_have_tasks(home: Home, index: Index) -> bool:
+    """Return False if one of a home's indexes is known to be empty, without reading it."""
+    if home.generation.is_erasing:
+        return False
+    if index is Index.DONE:  # The totals do not count these.
+        return True
+    return any(RestingKey.parse(each).kind in _COUNTED_KINDS[index] for each in home.totals.counts)
+
+
+def newest_first(home: Home, index: Index, *, first: int, last: int) -> Iterator[IndexEntry]:
+    """Yield the entries of one index whose sequence numbers are from `first` to `last`."""
+    if home.newest_sequence is None:
+        home.newest_sequence = _read_newest_sequence(home)
+    prefix = prefix_of(index)
+    before = f"{prefix}{last + 1:014x}"
+    # A listing merges many homes and needs few entries of most, so the pages start small.
+    limit = _SCAN_ROWS_MIN
+    while page := home.scan_back(prefix, before, limit):
+        for stored in page:
+            entry = IndexEntry.parse(home, stored.key)
+            if entry.sequence < first:
+                return
+            yield entry
+        before = page[-1].key
+        limit = min(4 * limit, _SCAN_ROWS_MAX)
+
+
+def _read_newest_sequence(home: Home) -> int:
+    newest = 0
+    for prefix in map(prefix_of, Index):
+        for stored in home.scan_back(prefix, prefix + AFTER_HEX, 1):
+            newest = max(newest, IndexEntry.parse(home, stored.key).sequence)
+    return newest

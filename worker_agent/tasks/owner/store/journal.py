@@ -1,0 +1,172 @@
+"""A task's arguments, and its three logs: steps, output and lines. Pure.
+
+Entries are numbered from 1, and the task's row has the length of each log. A log row has consecutive entries, and its
+key ends with the index of its last one, so a scan after index N starts at the row that has entry N + 1.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+
+from coordinator.api.v1.journal_pb2 import JournalBatch, TaskRow
+from coordinator.api.v1.task_pb2 import JournalEntry
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.rows import ARGUMENTS, LINES, OUTPUTS, PAGE_BYTES, RETRACTIONS, STEPS, log_prefix
+
+INLINE_CHARS = 512
+"""Longer arguments get a row of their own, because a running task's row is written with each step."""
+ROW_BYTES = 256 << 10
+"""A JournalBatch ends once it has this size."""
+TAIL_BYTES = 768
+"""A log's last row is rewritten up to this size. A larger row would need an overflow page in SQLite."""
+PAGE_ENTRIES = 1_000
+_SCAN_ROWS = 16
+_ENTRY_OVERHEAD_BYTES = 2
+"""An entry's tag and length. With them, even an empty entry counts towards the limits."""
+_INDEX_CHARS = 8
+
+
+# Arguments
+
+
+def move_arguments_out(home: Home, row: TaskRow) -> None:
+    """Give a new task's arguments a row of their own."""
+    arguments = row.task.arguments.encode()
+    home.put(log_prefix(row) + ARGUMENTS, arguments)
+    row.log_bytes = len(arguments)
+    row.task.arguments = ""
+
+
+def read_arguments(home: Home, row: TaskRow) -> str:
+    """Return a task's arguments."""
+    if row.task.arguments:
+        return row.task.arguments
+    stored = home.get(log_prefix(row) + ARGUMENTS)
+    return stored.decode() if stored else ""
+
+
+# Logs
+
+
+def log_length(row: TaskRow, log: str) -> int:
+    """Return the number of stored entries in STEPS, OUTPUTS or LINES."""
+    return {STEPS: row.steps, OUTPUTS: row.task.outputs, LINES: row.lines}[log]
+
+
+def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
+    """Return a page of the stored entries that follow index `after`; empty at the end."""
+    prefix = log_prefix(row) + log
+    length = log_length(row, log)
+    entries: list[bytes] = []
+    size_bytes = 0
+    read_until = after
+    while read_until < length and size_bytes < PAGE_BYTES and len(entries) < PAGE_ENTRIES:
+        page = home.scan(prefix, f"{prefix}{read_until:08x}", min(_SCAN_ROWS, length - read_until))
+        if not page:
+            break
+        for stored in page:
+            if size_bytes >= PAGE_BYTES:
+                break
+            # The first row may start before `after`, so count from its end.
+            unread = _index_in(stored.key) - read_until
+            entries += JournalBatch.FromString(stored.value).entries[-unread:]
+            size_bytes += len(stored.value)
+            read_until = after + len(entries)
+    return entries
+
+
+def read_outputs(home: Home, row: TaskRow, *, after: int) -> list[JournalEntry]:
+    """Like `read_log`, for the output, which the owner has checked and can decode."""
+    return list(map(JournalEntry.FromString, read_log(home, row, OUTPUTS, after=after)))
+
+
+def _index_in(key: str) -> int:
+    return int(key[-_INDEX_CHARS:], 16)
+
+
+# Retractions
+
+
+def put_retraction(home: Home, row: TaskRow, index: int, retraction: JournalEntry) -> None:
+    """Store a copy of the output entry with this index, which retracts earlier ones."""
+    row.has_retractions = True
+    home.put(f"{log_prefix(row)}{RETRACTIONS}{index:08x}", retraction.value.encode())
+
+
+def next_retraction(home: Home, row: TaskRow, *, after: int) -> int | None:
+    """Return the index of the first retraction that follows index `after`."""
+    prefix = log_prefix(row) + RETRACTIONS
+    page = home.scan(prefix, f"{prefix}{after:08x}", 1)
+    return _index_in(page[0].key) if page else None
+
+
+def retracted_indexes(home: Home, row: TaskRow) -> Iterator[int]:
+    """Yield the indexes of all output that a task has retracted."""
+    prefix = log_prefix(row) + RETRACTIONS
+    after = ""
+    while page := home.scan(prefix, after):
+        for stored in page:
+            yield from json.loads(stored.value)
+        after = page[-1].key
+
+
+class UnsavedJournal:
+    """What a running attempt has added to its journal, and the owner has only in memory."""
+
+    def __init__(self, home: Home, row: TaskRow) -> None:
+        self._home = home
+        self._row = row
+        self.steps: list[bytes] = []
+        self.lines: list[bytes] = []
+        self.outputs: list[JournalEntry] = []
+        self.consumed: list[str] = []
+        """The ids of the signals that the handler has taken."""
+        self.size_bytes = 0
+        """The size of the writes that all this came with."""
+        self._tails: dict[str, Sequence[bytes]] = {}
+        """The entries of each log's last row, while that is small. New ones join them, to save rows."""
+
+    def write(self) -> None:
+        """Write the logs, and update the task's row to match. The caller must store that row in the same batch."""
+        row = self._row
+        if self.steps:
+            row.steps = self._append(STEPS, row.steps, self.steps)
+            self.steps = []
+        if self.lines:
+            row.lines = self._append(LINES, row.lines, self.lines)
+            self.lines = []
+        if self.outputs:
+            entries = [each.SerializeToString() for each in self.outputs]
+            row.task.outputs = self._append(OUTPUTS, row.task.outputs, entries)
+            self.outputs = []
+        if self.consumed:
+            lifecycle.drop_signals(row, set(self.consumed))
+            self.consumed = []
+        self.size_bytes = 0
+
+    def _append(self, log: str, length: int, entries: Sequence[bytes]) -> int:
+        """Add entries to a log that has `length` of them, and return its new length."""
+        prefix = log_prefix(self._row) + log
+        tail = self._tails.pop(log, ())
+        tail_bytes = sum(map(len, tail))
+        if tail and tail_bytes + sum(map(len, entries)) <= TAIL_BYTES:
+            # Delete the last row, and write its entries again with the new ones.
+            self._home.put(f"{prefix}{length:08x}", None)
+            self._row.log_bytes -= tail_bytes + _ENTRY_OVERHEAD_BYTES * len(tail) + len(prefix)
+            length -= len(tail)
+            entries = [*tail, *entries]
+
+        start = 0
+        size_bytes = 0
+        for end, entry in enumerate(entries, 1):
+            size_bytes += len(entry) + _ENTRY_OVERHEAD_BYTES
+            if size_bytes >= ROW_BYTES or end == len(entries):
+                batch = entries[start:end]
+                self._home.put(f"{prefix}{length + end:08x}", JournalBatch(entries=batch).SerializeToString())
+                self._row.log_bytes += size_bytes + len(prefix)
+                self._tails[log] = batch if size_bytes < TAIL_BYTES else ()
+                start = end
+                size_bytes = 0
+        return length + len(entries)

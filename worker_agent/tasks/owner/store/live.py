@@ -1,0 +1,173 @@
+"""What memory holds of a queued or running task: its entry, its line and its attempt. Pure.
+
+These three refer to each other. `entry.line` is set exactly while the entry is in `line.tasks`, and `entry.attempt`
+exactly while that attempt `is_current`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict, deque
+from collections.abc import Collection
+
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OwnerMessage
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
+from worker_agent.tasks.dispatcher.pool import Pool
+from worker_agent.tasks.dispatcher.queues import QueueEntry, Source
+from worker_agent.tasks.owner.drafts import Draft
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.journal import UnsavedJournal
+
+STORE_S = 0.75
+"""How long a lazy write may stay in memory. Adding `node.CHECK_S`, it is stored within a second."""
+
+
+class LiveTask(QueueEntry):
+    """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
+
+    __slots__ = ("attempt", "draft", "home", "is_resident", "is_suspended", "line", "resident")
+
+    def __init__(self, task: Task, home: Home, source: Source) -> None:
+        super().__init__(task, source)
+        self.home = home
+        self.line: Line | None = None
+        self.attempt: OwnerAttempt | None = None
+        self.is_resident = task.resident_memory_mb > 0
+        """Whether it runs a resident program."""
+        self.is_suspended = task.HasField("wait")
+        self.resident = task.awaited_resident
+        """The name of the resident that the task needs, if its last attempt said so."""
+        self.draft: Draft | None = None
+        """The draft of a thread's turn. It is built on first use."""
+
+
+class Line:
+    """One user's serial tasks that must run one at a time. See queueing/lines.py."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.tasks: OrderedDict[LiveTask, None] = OrderedDict()
+        self.names = Counter[str]()
+        """How many of the tasks have each name."""
+        self.reserved: dict[LiveTask, int] = {}
+        """The messages that the head has taken and not committed. Each has the number of values that an earlier owner
+        may have shown to its readers without storing them."""
+        self.held_until_ms = 0
+        """When the head's last intentional wait ends. The time to live of the tasks behind it counts from then."""
+
+    @property
+    def head(self) -> LiveTask:
+        """The task that may run."""
+        return next(iter(self.tasks))
+
+
+class OwnerAttempt(Claim):
+    """The state of a running task, and the messages to its instance. The package attempts/ changes it."""
+
+    entry: LiveTask
+
+    def __init__(self, entry: LiveTask, row: TaskRow, *, instance: AttachedInstance, pool: Pool, now_s: float) -> None:
+        super().__init__(row.attempt_id, entry, row.task, instance, now_s)
+        self.home = entry.home
+        self.row = row
+        """The only row object of the task while it runs."""
+        self.pool = pool
+        self.number = row.task.attempts[-1].number
+
+        # The lease: attempts/leases.py.
+        self.is_current = True
+        self.offer: Offer | None = None
+        """Set until the assignment has been sent."""
+        self.granted_at_s = now_s
+        self.reclaimed_at_s = now_s
+
+        # Writes: attempts/writes.py. Invariant: row.last_write <= applied_write <= received_write.
+        self.received_write = row.last_write
+        self.applied_write = row.last_write
+        self.blocked_writes: deque[AttemptWrite] | None = None
+        """A commit that waits for the user's pending writes, and the writes after it."""
+        self.unsaved = UnsavedJournal(entry.home, row)
+        self.store_at_s = math.inf
+        self.hidden_from: float = math.inf
+        """The index of the first retraction that is not durable. A crash must not undo one that a reader has seen."""
+
+        # Requests: attempts/requests.py and attempts/awaits.py.
+        self.held_reply_bytes = 0
+        """The size of the replies that wait for a write to become durable."""
+        self.awaited: dict[str, list[int]] = {}
+        """By awaited task id, the numbers of the unanswered requests for its result."""
+        self.ended_ids: set[str] = set()
+        """The awaited tasks in other homes that are known to have ended."""
+        self.awaiting_since_s = 0.0
+        self.recheck_at_s = math.inf
+
+        # Yielding to the next task in line. A task that was paused will probably block again during its replay.
+        self.has_waited = row.task.pauses > 0
+        self._must_yield = self.has_waited and entry.line is not None and len(entry.line.tasks) > 1
+
+    # Messages to the instance. Each is sent once the changes so far are durable.
+
+    def send(self, message: OwnerMessage) -> None:
+        """Send a message about this attempt."""
+        message.attempt_id = self.id
+        self.home.later(self.instance.send, message)
+
+    def notify(self, notice: AttemptNotice) -> None:
+        """Send a notice."""
+        self.send(OwnerMessage(notice=notice))
+
+    def revoke(self, reason: str) -> None:
+        """Tell the instance to stop and forget the attempt."""
+        self.send(OwnerMessage(revocation=reason))
+
+    def ask_to_yield(self) -> None:
+        """Ask the attempt to suspend at a commit point for a task behind it in line. Do nothing if it never waited."""
+        if self.has_waited and not self._must_yield:
+            self._must_yield = True
+            self.notify(AttemptNotice(must_yield=True))
+
+    def reply(self, number: int, reply: AttemptReply) -> None:
+        """Answer the request with a number."""
+        reply.number = number
+        size_bytes = reply.ByteSize()
+        self.held_reply_bytes += size_bytes
+        self.home.later(self._send_reply, OwnerMessage(attempt_id=self.id, reply=reply), size_bytes)
+
+    def _send_reply(self, message: OwnerMessage, size_bytes: int) -> None:
+        self.held_reply_bytes -= size_bytes
+        self.instance.send(message)
+
+    def full_notice(self) -> AttemptNotice:
+        """Return a notice with everything that the attempt may have missed, such as signals and a cancellation."""
+        notice = AttemptNotice(
+            signals=[each for each in self.task.signals if each.id not in self.unsaved.consumed],
+            is_cancelled=self.task.cancel_requested,
+            must_yield=self._must_yield,
+            must_leave=self.home.is_suspended,
+        )
+        if self.row.HasField("interruption"):
+            notice.interruption.CopyFrom(self.row.interruption)
+        return notice
+
+    # Storing
+
+    def store_soon(self) -> None:
+        """Make the node's periodic check save the attempt, unless a write does so first."""
+        self.store_at_s = min(self.store_at_s, self.heard_at_s + STORE_S)
+
+    def flush(self) -> None:
+        """Write what is only in memory, and ack the writes that it came with. The caller must store the row."""
+        self.unsaved.write()
+        self.store_at_s = math.inf
+        if self.applied_write > self.row.last_write:
+            self.row.last_write = self.applied_write
+            self.send(OwnerMessage(ack=self.applied_write))
+
+
+def awaited_ids(task: Task, entry: LiveTask | None) -> Collection[str]:
+    """Return the ids of the tasks whose results a running or suspended task waits for."""
+    if entry and entry.attempt:
+        return entry.attempt.awaited
+    return task.wait.children

@@ -1,0 +1,139 @@
+"""Remember when something is due. Pure. operations/wakeups.py acts on it.
+
+What is not in memory has a timer row, and the heap has only the earliest such time of each home. A queued task needs
+no row for its delay or expiry, because a new owner loads it anyway. A timer may fire early or twice, but never late.
+"""
+
+from __future__ import annotations
+
+import enum
+import heapq
+import itertools
+import math
+from typing import NamedTuple
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.common.model.keys import TIMER_PREFIX
+from coordinator.features.tasks.model import NEVER_MS
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.rows import token_of
+
+
+class TimerKind(enum.StrEnum):
+    """What a timer row is for. The docstrings say what its name is."""
+
+    TASK = "t"
+    """SEQUENCE/TOKEN, so that tasks that are due together wake in the order of their submission."""
+    SCHEDULE = "s"
+    """The schedule's name. `schedules.status.timer_key` builds the same keys for other writers."""
+    RESIDENT = "r"
+    """The name of the resident to wake."""
+    THREAD_DELETION = "h"
+    """The id of the thread."""
+    LOG_DELETION = "d"
+    """What follows `log/` in the keys of a deleted task."""
+
+
+class TimerKey(NamedTuple):
+    """The key of a timer row. The keys sort by time."""
+
+    at_ms: int
+    kind: TimerKind
+    name: str
+
+    @classmethod
+    def parse(cls, key: str) -> TimerKey:
+        """Read a stored key."""
+        at_ms, _, subject = key.removeprefix(TIMER_PREFIX).partition("/")
+        return cls(int(at_ms), TimerKind(subject[0]), subject[1:])
+
+    def encode(self) -> str:
+        """Return the key to store."""
+        return f"{TIMER_PREFIX}{self.at_ms:014d}/{self.kind}{self.name}"
+
+    @property
+    def task_token(self) -> str:
+        """The token of the task that a TASK timer is for."""
+        return self.name.rpartition("/")[2]
+
+
+class Alarm(NamedTuple):
+    """An item of the heap. It is never removed early, so it may be obsolete when it is due."""
+
+    at_ms: float
+    order: int
+    """Breaks ties, because targets cannot be compared."""
+    target: LiveTask | Home
+
+    @property
+    def is_current(self) -> bool:
+        """Whether its target still has this time."""
+        target = self.target
+        if isinstance(target, Home):
+            return target.timer_ms == self.at_ms
+        return target.phase is not None and self.at_ms in (target.due_ms, target.expires_ms)
+
+
+class Timers:
+    """The timers of one shard."""
+
+    def __init__(self) -> None:
+        self.heap: list[Alarm] = []
+        self.unarmed: list[LiveTask] = []
+        """Add a queued task here when its times have changed. Most start within the tick, and then need no alarm."""
+        self._orders = itertools.count()
+
+    def put(self, home: Home, timer: TimerKey) -> None:
+        """Write a timer row."""
+        home.put(timer.encode(), b"")
+        self.arm(home, timer.at_ms)
+
+    def delete(self, home: Home, timer: TimerKey) -> None:
+        """Delete a timer row."""
+        home.put(timer.encode(), None)
+
+    def set_for_task(self, home: Home, row: TaskRow, at_ms: float) -> None:
+        """Replace a task's timer row. Infinity deletes it. The caller must store `row`."""
+        old_ms = row.timer_unix_ms
+        new_ms = int(at_ms) if at_ms < NEVER_MS else 0
+        if new_ms != old_ms:
+            name = f"{row.task.sequence:014x}/{token_of(row.task.id)}"
+            if old_ms:
+                self.delete(home, TimerKey(old_ms, TimerKind.TASK, name))
+            if new_ms:
+                self.put(home, TimerKey(new_ms, TimerKind.TASK, name))
+            row.timer_unix_ms = new_ms
+        elif new_ms:  # An unchanged timer may just have fired.
+            self.arm(home, new_ms)
+
+    def arm(self, home: Home, at_ms: float) -> None:
+        """Have a home's timer rows checked no later than `at_ms`."""
+        if at_ms < home.timer_ms:
+            home.timer_ms = at_ms
+            self._push(at_ms, home)
+
+    def end_tick(self, now_ms: int, targets: int) -> None:
+        """Set the alarms of the `unarmed` tasks. `targets` is the number of tasks and homes in memory."""
+        for entry in self.unarmed:
+            if entry.phase in (None, Phase.RUNNING):
+                continue
+            if entry.expires_ms < NEVER_MS:
+                self._push(entry.expires_ms, entry)
+            # A task in one of these phases needs its alarm even if its time has passed during this tick.
+            awaits_time = entry.due_ms > now_ms or entry.phase in (Phase.DELAYED, Phase.SUSPENDED)
+            if awaits_time and entry.due_ms < NEVER_MS:
+                self._push(entry.due_ms, entry)
+        self.unarmed = []
+        # A target has at most two current alarms, so at least half of such a heap is obsolete.
+        if len(self.heap) > 4 * targets + 1000:
+            self.heap = [each for each in self.heap if each.is_current]
+            heapq.heapify(self.heap)
+
+    def forget(self, home: Home) -> None:
+        """Make the alarms of a home obsolete."""
+        home.timer_ms = math.inf
+
+    def _push(self, at_ms: float, target: LiveTask | Home) -> None:
+        heapq.heappush(self.heap, Alarm(at_ms, next(self._orders), target))

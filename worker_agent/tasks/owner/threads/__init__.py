@@ -1,0 +1,8 @@
+"""Write, read and delete the threads of a home. Pure. coordinator/features/threads/model.py lists the rows.
+
+1. An event shares the write of what it reports: the acceptance of a turn, a step, a wait, or the turn's end. So a
+   replay never repeats one, and none is lost with a cancelled or failed turn.
+2. Events never change, and each has a row of its own. No operation's cost depends on the length of the thread.
+3. The assistant's text comes only from the turn's draft (../drafts.py), and from the string that it returns.
+4. If a task declares that it delivers a thread, the write that stores an event for the user also accepts that task.
+"""

@@ -1,0 +1,109 @@
+"""Delete a thread, a page at a time. Pure.
+
+The thread is hidden at once, and has a timer row until its last row is gone. Its turns end first, because their steps
+could still write its state keys. Its head goes last, and keeps a new thread from taking the id before then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.common.model.clock import Clock
+from coordinator.features.blobs.reference import NAME_PREFIX
+from coordinator.features.threads import model
+from worker_agent.data.state.writes import Accept
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.rows import PAGE_BYTES
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
+from worker_agent.tasks.owner.threads import rows
+
+RETRY_MS = 200
+"""How long a deletion waits for cancelled turns to stop."""
+_PAGE_STATE_KEYS = 50
+
+
+class ThreadDeletion:
+    """Deletes the threads of one shard. `cancel` cancels a task."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        *,
+        table: TaskTable,
+        timers: Timers,
+        followers: Followers,
+        cancel: Callable[[Home, TaskRow], None],
+    ) -> None:
+        self._clock = clock
+        self._table = table
+        self._timers = timers
+        self._followers = followers
+        self._cancel = cancel
+
+    def start(self, home: Home, thread: str) -> None:
+        """Hide a thread, and leave a timer that calls `delete_page`."""
+        head = rows.read_head(home, thread)
+        if head is None or head.is_deleting:
+            return
+        head.is_deleting = True
+        home.put(model.HEAD + thread, head.SerializeToString())
+        home.put(model.recent_key(thread, head.updated_sequence), None)
+        self._followers.notify(home, rows.follower_key(thread))
+        self._continue_at(home, thread, 0)
+
+    def delete_page(self, home: Home, thread: str) -> int:
+        """Delete a page of what a thread has left, and return the number of rows that this has touched."""
+        head = rows.read_head(home, thread)
+        if head is None:
+            return 0
+        for turn in reversed(head.turns):  # Cancelling the first one first would release the second.
+            row = self._table.row(home, turn.id)
+            if row:
+                self._cancel(home, row)
+        is_running = any(turn.id in self._table.entries for turn in head.turns)
+        if is_running or not _delete_state(home, thread):
+            self._continue_at(home, thread, self._clock.wall_ms() + RETRY_MS)
+            return len(head.turns)
+        return self._delete_events(home, thread)
+
+    def _delete_events(self, home: Home, thread: str) -> int:
+        prefix = f"{model.EVENTS}{thread}/"
+        totals = rows.read_totals(home)
+        count = 0
+        size_bytes = 0
+        for key in home.keys(prefix):
+            count += 1
+            size_bytes += model.row_bytes(key, home.get(key) or b"")
+            home.put(key, None)
+            if size_bytes >= PAGE_BYTES:
+                break
+        totals.rows -= count
+        totals.bytes -= size_bytes
+        if home.keys(prefix, 1):
+            self._continue_at(home, thread, 0)
+        else:
+            home.put(model.HEAD + thread, None)
+            totals.rows -= rows.ROWS_PER_THREAD
+            totals.bytes -= model.head_bytes(thread)
+        home.put(model.TOTALS, totals.SerializeToString() or None)
+        return count
+
+    def _continue_at(self, home: Home, thread: str, at_ms: int) -> None:
+        self._timers.put(home, TimerKey(at_ms, TimerKind.THREAD_DELETION, thread))
+
+
+def _delete_state(home: Home, thread: str) -> bool:
+    """Delete some of a thread's state keys and blob names. Return whether none is left."""
+    prefix = model.own_prefix(thread)
+    keys = home.keys(prefix, _PAGE_STATE_KEYS) + home.keys(NAME_PREFIX + prefix, _PAGE_STATE_KEYS)
+    if not keys:
+        return True
+    verdict = home.evaluate([Mutation(key=key, delete=True) for key in keys])
+    if not isinstance(verdict, Accept):
+        return False
+    home.apply(verdict)
+    return len(keys) < _PAGE_STATE_KEYS

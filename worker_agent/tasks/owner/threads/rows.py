@@ -1,0 +1,106 @@
+"""Read the rows of a thread: its head, which lists the unfinished turns, and its events. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, ThreadTotals, TurnRow
+from coordinator.features.threads import model
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.rows import PAGE_BYTES
+
+ROWS_PER_THREAD = 2
+"""Besides its events, a thread has its head and its entry in the list of recent threads."""
+
+
+class OpenTurn(NamedTuple):
+    """An unfinished turn. `turn` is a part of `head`, so storing the head stores it too."""
+
+    head: ThreadRow
+    turn: TurnRow
+
+
+def follower_key(thread: str) -> str:
+    """Return the subject that a thread's followers watch. No task has such an id."""
+    return f"/{thread}"
+
+
+def read_head(home: Home, thread: str) -> ThreadRow | None:
+    """Return a thread's row, even if it is being deleted."""
+    if home.generation.is_erasing:
+        return None
+    value = home.get(model.HEAD + thread)
+    return ThreadRow.FromString(value) if value else None
+
+
+def read_totals(home: Home) -> ThreadTotals:
+    """Return the number and the size of the rows of all of a home's threads."""
+    return ThreadTotals.FromString(home.get(model.TOTALS) or b"")
+
+
+def read_event(home: Home, thread: str, position: int) -> ThreadEvent:
+    """Return one event, which is empty if there is none."""
+    return ThreadEvent.FromString(home.get(model.event_key(thread, position)) or b"")
+
+
+def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[ThreadEvent]:
+    """Return the events at some positions, in that order, until they fill a page."""
+    events = []
+    size_bytes = 0
+    for position in positions:
+        event = read_event(home, thread, position)
+        events.append(event)
+        size_bytes += event.ByteSize()
+        if size_bytes >= PAGE_BYTES:
+            break
+    return events
+
+
+def find_turn(home: Home, task: Task) -> OpenTurn | None:
+    """Return what a task's thread keeps about it, unless the task has ended or the thread is gone."""
+    head = read_head(home, task.thread)
+    if head is None:
+        return None
+    for turn in head.turns:
+        if turn.id == task.id:
+            return OpenTurn(head, turn)
+    return None
+
+
+def has_turn(home: Home, task: Task) -> bool:
+    """Return False if a task's thread has been deleted since it was accepted."""
+    head = read_head(home, task.thread)
+    # A thread with a higher sequence number is a new one with the same id.
+    return head is not None and not head.is_deleting and head.sequence <= task.sequence
+
+
+def open_approval(home: Home, task: Task, signal: str) -> str:
+    """Return the id of a task's open approval for a signal, or ""."""
+    found = find_turn(home, task) if task.thread else None
+    if found is None or signal not in found.turn.approvals:
+        return ""
+    return event_id(task.id, found.turn.approvals[signal])
+
+
+def event_id(turn_id: str, position: int) -> str:
+    """Return the id of an event that has none of its own."""
+    return f"{turn_id}.{position}"
+
+
+def draft_id(turn: TurnRow) -> str:
+    """Return the id of a turn's next message."""
+    return f"{turn.id}.m{turn.last_message}"
+
+
+def describe_fullness(home: Home, shares: int) -> str:
+    """Explain that a user's threads fill `shares` times their limit, or return ""."""
+    used_bytes = read_totals(home).bytes
+    bytes_max = home.shard.state.state_settings.user_bytes_max
+    if used_bytes < shares * bytes_max:
+        return ""
+    return (
+        f"the threads of user {home.user!r} hold {used_bytes} bytes, and the limit is {bytes_max} "
+        "(state.user_bytes_max); delete some"
+    )

@@ -1,0 +1,125 @@
+"""Append events to a thread. Pure. Every event is written here, so the head, the totals and deliveries follow each."""
+
+from __future__ import annotations
+
+import msgspec
+
+from coordinator.api.v1.dispatch_pb2 import Letter
+from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadRow, TurnRow
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.features.threads import model
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.drafts import Draft, without_spaces
+from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.outbox import Outbox
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.threads import rows
+
+
+class ThreadEdit:
+    """One change of a thread, between `Transcripts.begin` and `Transcripts.save`."""
+
+    def __init__(self, home: Home, head: ThreadRow, now_ms: int) -> None:
+        self.home = home
+        self.head = head
+        self.now_ms = now_ms
+        self.totals = rows.read_totals(home)
+
+
+class Transcripts:
+    """Writes the threads of one shard."""
+
+    def __init__(self, context: OwnerContext, *, sequences: Sequences, outbox: Outbox, followers: Followers) -> None:
+        self._context = context
+        self._sequences = sequences
+        self._outbox = outbox
+        self._followers = followers
+
+    def begin(self, home: Home, head: ThreadRow) -> ThreadEdit:
+        """Start to change a thread whose head has just been read."""
+        return ThreadEdit(home, head, self._context.clock.wall_ms())
+
+    def begin_or_create(self, home: Home, thread: str) -> ThreadEdit:
+        """Start to change a thread that may not exist yet."""
+        head = rows.read_head(home, thread)
+        if head:
+            return self.begin(home, head)
+        now_ms = self._context.clock.wall_ms()
+        edit = ThreadEdit(home, ThreadRow(thread=Thread(id=thread, created_unix_ms=now_ms)), now_ms)
+        edit.totals.rows += rows.ROWS_PER_THREAD
+        edit.totals.bytes += model.head_bytes(thread)
+        return edit
+
+    def save(self, edit: ThreadEdit) -> None:
+        """Store the thread's own row, and tell its followers."""
+        thread_id = edit.head.thread.id
+        edit.home.put(model.HEAD + thread_id, edit.head.SerializeToString())
+        edit.home.put(model.TOTALS, edit.totals.SerializeToString())
+        self._followers.notify(edit.home, rows.follower_key(thread_id))
+
+    def touch(self, edit: ThreadEdit, title: str) -> None:
+        """Move the thread to the top of the list, and give it a title if it has none."""
+        head = edit.head
+        thread = head.thread
+        if head.updated_sequence:
+            edit.home.put(model.recent_key(thread.id, head.updated_sequence), None)
+        head.updated_sequence = self._sequences.next(edit.now_ms)
+        thread.updated_unix_ms = edit.now_ms
+        edit.home.put(model.recent_key(thread.id, head.updated_sequence), b"")
+        if not thread.title:
+            words = title[: 4 * model.TITLE_CHARS].split()  # The text may be megabytes long.
+            thread.title = " ".join(words)[: model.TITLE_CHARS]
+
+    def append(self, edit: ThreadEdit, event: ThreadEvent, turn_id: str) -> int:
+        """Store an event, and return its position."""
+        thread = edit.head.thread
+        thread.length += 1
+        event.position = thread.length
+        event.turn = turn_id
+        event.unix_ms = edit.now_ms
+        event.id = event.id or rows.event_id(turn_id, event.position)
+
+        key = model.event_key(thread.id, event.position)
+        value = event.SerializeToString()
+        edit.home.put(key, value)
+        edit.totals.rows += 1
+        edit.totals.bytes += model.row_bytes(key, value)
+
+        delivery_task = self._context.delivery_tasks.get(thread.id)
+        if delivery_task and _is_for_user(event):
+            self._deliver(edit.home, delivery_task, event)
+        return event.position
+
+    def append_message(self, edit: ThreadEdit, message: ThreadEvent, *, turn: TurnRow, draft: Draft) -> bool:
+        """Store the message that a turn's draft has become, unless it is empty. Return whether it was stored."""
+        if not (message.text or message.reasoning or message.tool_calls):
+            return False
+        message.id = draft.id
+        turn.stored_outputs = draft.end
+        turn.last_message = self.append(edit, message, turn.id)
+        turn.stored_chars += len(without_spaces(message.text))
+        return True
+
+    def _deliver(self, home: Home, task_name: str, event: ThreadEvent) -> None:
+        arguments = msgspec.json.encode({"position": event.position, "event_id": event.id}).decode()
+        submission = TaskSubmission(
+            name=task_name,
+            user=home.user,
+            arguments=arguments,
+            idempotency_key=f"{SYSTEM_PREFIX}{arguments}",
+            deadline_s=model.CHANNEL_DEADLINE_S,
+            is_committed=True,
+        )
+        submission.id = self._context.new_task_id(submission)
+        self._outbox.post(home, Letter(submission=submission))
+
+
+def _is_for_user(event: ThreadEvent) -> bool:
+    """Return whether a user who does not watch the thread must be sent an event."""
+    if event.type == "assistant":
+        return bool(event.text.strip() or event.attachments)
+    if event.type == "end":  # A taken message fails with its taker, and one report is enough.
+        return event.state in ("failed", "expired") and not event.taker
+    return event.type == "approval"

@@ -1,0 +1,169 @@
+"""Record the start and the end of a thread's turns. Pure.
+
+A thread's head lists a turn from the write that accepts its task until the write that ends that task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskSubmission
+from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow
+from coordinator.common.model.errors import Overloaded, QueueFull
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.tasks.model import state_name, user_error
+from coordinator.features.threads import model
+from worker_agent.data.state.writes import Accept, Refuse
+from worker_agent.tasks.owner import drafts
+from worker_agent.tasks.owner.drafts import Draft
+from worker_agent.tasks.owner.store import journal
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
+from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.transcript import Transcripts
+
+
+class Turns:
+    """Opens and closes the turns of one shard's threads."""
+
+    def __init__(self, transcripts: Transcripts) -> None:
+        self._transcripts = transcripts
+
+    def begin(self, home: Home, task: Task, message: ThreadEvent) -> None:
+        """Store the message of a task that has passed `check_post`, and has its sequence number."""
+        edit = self._transcripts.begin_or_create(home, task.thread)
+        head = edit.head
+        head.sequence = head.sequence or task.sequence
+        head.thread.task = head.thread.task or task.name
+        self._transcripts.touch(edit, title=message.text or message.attachments[0].filename)
+        event = ThreadEvent(type="user", id=message.id, text=message.text, attachments=message.attachments)
+        event.DiscardUnknownFields()
+        position = self._transcripts.append(edit, event, task.id)
+        task.thread_position = position
+        head.turns.add(id=task.id, position=position, last_message=position)
+        self._transcripts.save(edit)
+
+    def reopen(self, home: Home, task: Task) -> None:
+        """Let a dead letter that is redriven write to its thread again."""
+        if not rows.has_turn(home, task):
+            return
+        edit = self._transcripts.begin_or_create(home, task.thread)
+        edit.head.turns.add(
+            id=task.id,
+            position=task.thread_position,
+            stored_outputs=task.outputs,
+            last_message=edit.head.thread.length,
+        )
+        self._transcripts.save(edit)
+
+    def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
+        """Store what a finished task has left of its draft, the string that it has returned, and its end."""
+        task = row.task
+        found = rows.find_turn(home, task)
+        if found is None:
+            return
+        turn = found.turn
+        edit = self._transcripts.begin(home, found.head)
+        if task.taker_id:  # The answer is part of the turn that took it.
+            draft = Draft(rows.draft_id(turn), 0)
+        else:
+            draft = draft_of(home, row, turn=turn, entry=entry)
+        self._transcripts.append_message(
+            edit, _last_message(home, task, turn=turn, draft=draft), turn=turn, draft=draft
+        )
+
+        error_code, error_text = user_error(task)
+        end = ThreadEvent(
+            type="end",
+            state=state_name(task.state),
+            error_code=error_code,
+            text=error_text,
+            taker=task.taker_id,
+            finish_reason=task.finish_reason,
+        )
+        self._transcripts.append(edit, end, task.id)
+        found.head.turns.remove(turn)
+        self._transcripts.save(edit)
+
+
+def check_post(home: Home, submission: TaskSubmission) -> Accept | None:
+    """Check that a thread has room for a turn, and return the write that keeps its attachments, if it has any.
+
+    Raises:
+        CoordinatorError: The turn is refused.
+    """
+    thread = submission.thread
+    head = rows.read_head(home, thread)
+    if head and head.is_deleting:
+        raise Overloaded(f"thread {thread!r} is being deleted; try again", retry_after_s=0.5)
+    if head and len(head.turns) >= model.OPEN_TURNS_MAX:
+        problem = f"thread {thread!r} has {len(head.turns)} unfinished turns; wait for them, or stop them"
+        raise QueueFull(problem, is_user_limit=True)
+    problem = rows.describe_fullness(home, shares=1)
+    if problem:
+        raise QueueFull(problem, is_user_limit=True)
+
+    names: dict[str, bytes] = {}
+    for attachment in submission.message.attachments:
+        blob = parse_reference(attachment.reference)
+        if blob:
+            names[model.attachment_key(thread, blob)] = str(blob).encode()
+    if not names:
+        return None
+    verdict = home.evaluate([Mutation(key=key, put=value) for key, value in names.items()])
+    if isinstance(verdict, Accept):
+        return verdict
+    if isinstance(verdict, Refuse):
+        raise verdict.error
+    raise Overloaded("the user's state is busy; try again", retry_after_s=0.1)
+
+
+def draft_of(home: Home, row: TaskRow, *, turn: TurnRow, entry: LiveTask | None) -> Draft:
+    """Return a turn's draft. It is read from the task's output unless its entry has it."""
+    if entry and entry.draft:
+        return entry.draft
+    draft = Draft(rows.draft_id(turn), turn.stored_outputs)
+    while page := journal.read_outputs(home, row, after=draft.end):
+        draft.add(page)
+    if entry:
+        if entry.attempt:
+            draft.add(entry.attempt.unsaved.outputs)
+        entry.draft = draft
+    return draft
+
+
+def add_to_draft(attempt: OwnerAttempt, outputs: Iterable[JournalEntry]) -> None:
+    """Add to a running turn's draft. Call it before the outputs join `attempt.unsaved`, or they count twice."""
+    draft = attempt.entry.draft
+    if draft is None:
+        found = rows.find_turn(attempt.home, attempt.task)
+        if found is None:
+            return
+        draft = draft_of(attempt.home, attempt.row, turn=found.turn, entry=attempt.entry)
+    draft.add(outputs)
+
+
+def _last_message(home: Home, task: Task, *, turn: TurnRow, draft: Draft) -> ThreadEvent:
+    """Return the rest of a finished turn's draft, together with what it has returned and not said yet."""
+    message = ThreadEvent(type="assistant", text=draft.text(), reasoning=draft.reasoning())
+    returned = _returned_text(task)
+    if returned:
+        previous = rows.read_event(home, task.thread, turn.last_message).text if turn.stored_chars else ""
+        message.text = drafts.with_result(message.text, returned, last_message=previous, stored_chars=turn.stored_chars)
+    return message
+
+
+def _returned_text(task: Task) -> str:
+    """Return a task's result if it is a string, or a note if it is too large to tell."""
+    if task.result.startswith('"'):
+        try:
+            return msgspec.json.decode(task.result, type=str)
+        except msgspec.DecodeError:  # An instance can send anything.
+            return ""
+    if parse_reference(task.result):
+        return f"[The result of task {task.id} is too long to show here.]"
+    return ""
