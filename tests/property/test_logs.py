@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, WriteRequest
+from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import HASH_SPACE, WallMs
 from coordinator.common.model.errors import InvalidRequest
@@ -29,7 +29,7 @@ from worker_agent.data.storage.store import ShardStore, create_store
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import Invocation, ReadKeys, ReadLog
 from worker_agent.sdk.state import State
-from worker_agent.tasks.executor.user_state import add_logs, read_keys, read_log
+from worker_agent.tasks.executor.user_state import Reads, add_logs, read_keys, read_log
 from worker_agent.testing import AppTester
 
 KEYS = st.sampled_from(["a", "ab"])
@@ -77,7 +77,7 @@ class Shard:
         return query(request, self.buffer.reader())
 
     async def run(self, turn: Turn) -> Any:
-        reads: dict[str, Item] = {}
+        reads = Reads()
 
         async def call(request: Any) -> str | None:
             if isinstance(request, ReadLog):

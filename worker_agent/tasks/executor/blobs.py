@@ -1,4 +1,8 @@
-"""Serve a handler's blob requests with its attempt's grant. The handler process does the costly work itself."""
+"""Serve a handler's blob requests with its attempt's grant. The handler process does the costly work itself.
+
+Invariant: a blob that an attempt has written or read is held for its task, so that a replay still finds it. Residents
+are the exception, because they do not replay.
+"""
 
 from __future__ import annotations
 
@@ -46,17 +50,8 @@ class AttemptBlobs:
         """Perform a request. See runtime/requests.py."""
         store = self._blobs_of(self._user if request.user is None else request.user)
         match request:
-            case OpenBlob(_, digest, is_temporary, generation):
-                # A retry or a replay finds what this task has uploaded before.
-                blob_id = sha256(f"{self._task_id}/{digest}".encode())[:32] if digest else secrets.token_hex(16)
-                try:
-                    is_complete = await _retry(partial(store.open_as, blob_id, self._holder(is_temporary), generation))
-                except UserErased:
-                    if generation is None:
-                        raise
-                    # These are the arguments of a child whose user was erased. Submitting it again is refused.
-                    is_complete = True
-                return request.respond((blob_id, is_complete))
+            case OpenBlob():
+                return request.respond(await self._open(store, request))
             case WriteBlobPart(_, blob_id, index, data):
                 await _retry(partial(store.write_part, blob_id, index, base64.b64decode(data)))
                 return request.respond(None)
@@ -74,9 +69,28 @@ class AttemptBlobs:
 
     async def keep(self, stored: Stored) -> Stored:
         """Return a stored value unchanged. If it refers to a blob, keep that blob for as long as the task can run."""
-        if stored and (found := split_reference(stored)):
-            await _retry(partial(self._blobs_of(self._user).hold, found[1], self._holder(is_temporary=True)))
+        found = split_reference(stored) if stored else None
+        if found:
+            _before, reference, _after = found
+            store = self._blobs_of(self._user)
+            await _retry(partial(store.hold, reference, self._holder(is_temporary=True)))
         return stored
+
+    async def _open(self, store: RemoteBlobs, request: OpenBlob) -> tuple[str, bool]:
+        """Return the id of the blob to write, and whether it is already complete."""
+        if request.digest:  # A retry or a replay finds what this task has uploaded before.
+            blob_id = sha256(f"{self._task_id}/{request.digest}".encode())[:32]
+        else:
+            blob_id = secrets.token_hex(16)
+        holder = self._holder(request.is_temporary)
+        try:
+            is_complete = await _retry(partial(store.open_as, blob_id, holder, request.generation))
+        except UserErased:
+            if request.generation is None:
+                raise
+            # These are the arguments of a child whose user was erased. Submitting it again is refused.
+            is_complete = True
+        return blob_id, is_complete
 
     def _holder(self, is_temporary: bool) -> BlobHolder | None:
         return BlobHolder(task_id=self._task_id, is_temporary=is_temporary) if self._holds else None

@@ -1,5 +1,7 @@
 """Keep the versions of `ctx.cache` keys in the replicated shards, so that invalidation needs no cache server.
 
+Invariant: a key never has the same version twice, so an entry that was cached under an old one is never used again.
+
 Keys hash into a fixed set of about a million rows, so the rows need no garbage collection. A row exists only once one
 of its keys has been set or deleted. Keys that share a row invalidate each other, which costs a miss.
 
@@ -11,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
+from typing import NamedTuple
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, WriteRequest
@@ -30,6 +33,14 @@ _USERS = frozenset(f"{CACHE_PREFIX}{index}" for index in range(SYSTEM_KEYS))
 _ROWS = frozenset(map(str, range(ROWS_PER_SYSTEM_KEY)))
 
 
+class _Place(NamedTuple):
+    """Where the version of a cache key is stored."""
+
+    user: str
+    """A system key."""
+    key: str
+
+
 class CacheVersions:
     """The worker's side of its handlers' caches."""
 
@@ -42,24 +53,27 @@ class CacheVersions:
         """Return a key's version, or None if a shard is unavailable or the key is private to an erased generation."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                row = await self._read_row(*_locate(key), grant)
+                place = _locate(key)
+                row = await self._read_row(place.user, place.key, grant)
                 return _version(row.value, row.version) ^ await self._generation(key, task, grant)
         except (CoordinatorError, TimeoutError):
             return None
 
     async def invalidate(self, key: str, task: TaskAssignment, grant: bytes) -> int:
         """Change a key's version and return it. Raises CoordinatorError."""
-        user, row = _locate(key)
+        place = _locate(key)
         version = secrets.token_bytes(VERSION_BYTES)  # A counter would repeat its values after a restore.
-        request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True, grant=grant)
-        request.mutations.add(key=row, put=version)
+        request = WriteRequest(user=place.user, request_id=new_request_id(), include_hidden=True, grant=grant)
+        request.mutations.add(key=place.key, put=version)
         response = await self._cluster.internal.send_state(request)
         return _version(version, response.version) ^ await self._generation(key, task, grant)
 
     async def _generation(self, key: str, task: TaskAssignment, grant: bytes) -> int:
+        """Return what to mix into a key's version. Raises UserErased."""
         if not key.startswith(PRIVATE):
             return 0
-        number = UserGeneration.FromString((await self._read_row(task.user, GENERATION_KEY, grant)).value).number
+        row = await self._read_row(task.user, GENERATION_KEY, grant)
+        number = UserGeneration.FromString(row.value).number
         if task.generation < number:
             raise UserErased.of(task.user)
         return number
@@ -81,6 +95,6 @@ def _version(value: bytes, commit: int) -> int:
     return int.from_bytes(hashlib.blake2b(commit.to_bytes(8) + value, digest_size=VERSION_BYTES).digest())
 
 
-def _locate(key: str) -> tuple[str, str]:
+def _locate(key: str) -> _Place:
     rest, row = divmod(key_hash(key), ROWS_PER_SYSTEM_KEY)
-    return f"{CACHE_PREFIX}{rest % SYSTEM_KEYS}", str(row)
+    return _Place(user=f"{CACHE_PREFIX}{rest % SYSTEM_KEYS}", key=str(row))

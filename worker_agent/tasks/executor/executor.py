@@ -1,7 +1,7 @@
 """The executor registers a worker's app and runs the attempts that owners assign to it.
 
-    owners <--stream.py--> holder.py <--link.py--> attempt.py <--process.py, channel.py--> handler/main.py --> the app
-                            slots.py                             supervisor.py              (child process)
+    owners <--stream.py--> holder.py <--link.py--> attempt/ <--process.py, channel.py--> handler/main.py --> the app
+                            slots.py                           supervisor.py              (child process)
 
 Invariant: the worker never imports or runs application code, so a handler cannot delay replication or heartbeats.
 """
@@ -24,25 +24,23 @@ from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
-from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
-from worker_agent.handler.commands import CheckDependencies, Ping
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.runtime.cache.tuning import CacheTuning
-from worker_agent.runtime.channel import ChannelClosed
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
+from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
-from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.registration import Registration
+from worker_agent.tasks.executor.reloading import DevReloader
 from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.stream import Streams
 from worker_agent.tasks.executor.supervisor import STARTING, WEBHOOKS, Supervisor
@@ -50,14 +48,12 @@ from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 CACHE_MEMORY_FACTOR = 4
-RESTORE_RETRY_S = 5.0
+"""How much larger the handlers' caches are while the catalog's switch `more_memory` is on."""
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the owners to take back interrupted tasks."""
 STATUS_S = 2.5
 STATUS_STEP_PERCENT = 5
 """Resource use is reported in these steps, so that an idle instance sends nothing."""
-WARM_UP_DELAY_S = 1.0
-"""Keeps the next spare process from competing with the first call after a reload."""
 
 _log = logging.getLogger(__name__)
 
@@ -80,27 +76,60 @@ class Executor:
         self._lease_s = config.tasks.lease_s
         self._pool_settings = config.tasks.pool
         self._cluster = cluster
-        self._catalog = cluster.task_router.catalog
         self._clock = clock
         self._metrics = metrics
+        self._background: list[asyncio.Task[None]] = []
+
+        # The app and its processes.
         sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
-        self.recorded = RecordedMetrics(clock.monotonic())
-        self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
-        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status, confinement)
-        self.sandboxes = Sandboxes(config.sandbox, confinement.secrets)
-        limits = read_limits(Path("/"))
-        memory_bytes = config.sandbox.residents_bytes_max or min(limits.memory_bytes, virtual_memory().total) / 2
-        self._residents = Residents(int(memory_bytes) >> 20, math.ceil(usable_cores(limits)), clock, self._send_status)
         self._directory = sdk.directory
-        self.cache = CacheVersions(cluster)
+        self.recorded = RecordedMetrics(clock.monotonic())
+        self._supervisor = Supervisor(
+            settings=settings, sdk=sdk, recorded=self.recorded, on_change=self._send_status, confinement=confinement
+        )
+        self._checks = AppChecks(self._supervisor)
+        self._registration = Registration(settings, cluster, constraints=constraints, on_entry=self._adopt)
+        self._app_version = ""
+        self._serves_webhooks = False
+        self._webhook_paths: list[str] = []
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
-        self._holder = Holder(clock, random.Random(), self._lease_s, config.session.suspect_s, self._start_attempt)
+        self._reloader = DevReloader(self._terminal, self._supervisor, self._reload) if self._terminal else None
+
+        # The connections to the owners.
+        self._holder = Holder(
+            clock=clock,
+            rng=random.Random(),
+            lease_s=self._lease_s,
+            suspect_s=config.session.suspect_s,
+            start=self._start_attempt,
+        )
         self._hello = dispatch_pb2.InstanceHello(instance_id=settings.id)
-        self._streams = Streams(self._holder, self._hello, cluster.task_router.calls, clock, self._lease_s)
+        self._streams = Streams(
+            holder=self._holder, hello=self._hello, calls=cluster.task_router.calls, clock=clock, lease_s=self._lease_s
+        )
+        self._has_attached = asyncio.Event()
+
+        # The attempts, and what they use.
         self._attempts: dict[asyncio.Task[None], ExecutorAttempt] = {}
-        self._offered: dict[str, list[str]] = {}
-        """The task names of each pool. A pool that a reload has dropped has none."""
+        self._quotas = InstanceQuotas(
+            client=cluster.quotas,
+            instance_id=settings.id,
+            clock=clock,
+            lease_s=self._lease_s,
+            on_change=self._send_status,
+        )
+        self.sandboxes = Sandboxes(config.sandbox, confinement.secrets)
+        self.cache = CacheVersions(cluster)
+        limits = read_limits(Path("/"))
+        memory_bytes = min(limits.memory_bytes, virtual_memory().total)
+        residents_bytes = int(config.sandbox.residents_bytes_max or memory_bytes / 2)
+        self._residents = Residents(
+            memory_mb=residents_bytes >> 20,
+            starts_max=math.ceil(usable_cores(limits)),
+            clock=clock,
+            on_change=self._send_status,
+        )
         self._services = Services(
             holder=self._holder,
             clock=clock,
@@ -114,25 +143,18 @@ class Executor:
             recorded=self.recorded,
             terminal=self._terminal,
         )
-        self._registration = catalog_pb2.RegisterAppRequest()
-        self._registered = catalog_pb2.RegisterAppRequest()
-        """The part of the app that was last sent to the masters."""
-        self._registering = asyncio.Lock()
-        """Keeps `_restore_definitions` from registering the old definitions during a reload."""
-        self._registration_problem = "the app is not registered yet"
-        self._instance = catalog_pb2.AppInstance()
+
+        # What it tells the dispatchers.
+        self._offered: dict[str, list[str]] = {}
+        """The task names of each pool. A pool that a reload has dropped has none."""
+        self._entry = catalog_pb2.AppInstance()
         """This instance's entry in the catalog."""
         self._weight = settings.weight
-        self._background: list[asyncio.Task[None]] = []
-        self._health = ("healthy", "")
-        self._was_checked = asyncio.Event()
-        """Set once the app's health checks have run, which they do only after the startup hooks."""
-        self._passes_checks = False
+        self._health = "healthy"
+        self._health_reason = ""
         self._is_stopping = False
-        self._has_attached = asyncio.Event()
-        self._serves_webhooks = False
-        self._app_version = ""
-        self._webhook_paths: list[str] = []
+
+    # Starting and stopping
 
     async def load(self) -> None:
         """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
@@ -146,77 +168,82 @@ class Executor:
             await probe
         if self.sandboxes.gap:
             _log.warning("%s", self.sandboxes.gap)
-        self._serve(app, self._registration_of(app), STARTING)
-        self._report(app, 0)
+        self._serve(app, self._registration.request_for(app), problem=STARTING)
+        if self._reloader:
+            self._reloader.report(app)
 
-    def _registration_of(self, app: LoadedApp) -> catalog_pb2.RegisterAppRequest:
-        """Return the registration of an app, with slots for the pools that this instance serves. Raises ConfigError."""
-        pools, registration = app.pools, app.definitions
-        if unknown := set(self._settings.pools) - pools.keys():
-            raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(pools)}"])
-        pools = {name: pools[name] for name in self._settings.pools or pools}
-        registration.instance.CopyFrom(self._registration.instance)
-        registration.instance.slots.clear()
-        registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
-        return registration
+    def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
+        """Register the app and attach to the shard workers, in the background."""
+        self._hello.incarnation = incarnation
+        self._hello.address = grpc_address
+        instance = self._registration.request.instance
+        instance.id = self._settings.id
+        instance.incarnation = incarnation
+        instance.app = self._settings.app
+        instance.gateway_address = gateway_address
+        instance.gateway_tls = gateway_tls
+        loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
+        if self._reloader:
+            loops += [self._reloader.listen(), self._reloader.serve(self._has_attached)]
+        self._background = [asyncio.create_task(each) for each in loops]
 
-    def _serve(self, app: LoadedApp, registration: catalog_pb2.RegisterAppRequest, problem: str) -> None:
-        self._registration, self._app_version = registration, app.code.version
-        self._webhook_paths[:] = app.webhook_paths
-        processes = {name: count for name, (_, count) in app.pools.items() if name in registration.instance.slots}
+    async def drain(self, grace_s: float) -> None:
+        """Start no more steps, and give running ones `grace_s`. Their tasks move elsewhere, which costs no attempt."""
+        self._is_stopping = True
+        self._registration.is_stopping = True
+        until_s = self._clock.monotonic() + grace_s
+        self._send_status()
+        # The first round trip brings the assignments that were on their way. The second tells their owners that they
+        # were declined.
+        for _ in range(2):
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._streams.flush(), ACK_TIMEOUT_S)
+        await self._wait_for_attempts(until_s - self._clock.monotonic())
+        for attempt in self._attempts.values():
+            attempt.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
+        await self._wait_for_attempts(CANCEL_GRACE_S + ACK_TIMEOUT_S)
+
+    async def _wait_for_attempts(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._attempts:
+                    await asyncio.wait(self._attempts)
+
+    async def close(self) -> None:
+        """Disconnect, run the shutdown hooks and end the handler processes."""
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(*self._background, return_exceptions=True)
+        await self._streams.close()
+        for task in self._attempts:
+            task.cancel()
+        await asyncio.gather(*self._attempts, return_exceptions=True)
+        await self._supervisor.close()
+
+    # The app's code
+
+    def _serve(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest, *, problem: str) -> None:
+        """Make an app the current one, and start its processes. `problem` is as in `Supervisor.start`."""
+        self._registration.request = request
+        self._app_version = app.code.version
+        self._webhook_paths[:] = app.webhook_paths  # The gateway has this very list.
+        processes = {name: size.processes for name, size in app.pools.items() if name in request.instance.slots}
         if self._serves_webhooks and app.webhook_paths:
             processes[WEBHOOKS] = 1
         self._supervisor.start(processes, problem)
-
-    def _report(self, app: LoadedApp, request: int) -> None:
-        if self._terminal:
-            code, names = app.code, [each.name for each in app.definitions.tasks]
-            names += [each.name for each in app.definitions.pipelines]
-            self._terminal.send(request=request, version=code.version, roots=code.roots, main=code.main, names=names)
-
-    async def _follow_terminal(self, terminal: Terminal) -> None:
-        wanted = asyncio.Event()
-
-        def on_request() -> None:
-            wanted.set()
-            self._supervisor.abandon()
-
-        self._background.append(asyncio.create_task(terminal.listen(on_request)))
-        await self._has_attached.wait()
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WARM_UP_DELAY_S):
-                    await wanted.wait()
-            if not wanted.is_set():
-                self._supervisor.warm_up()
-            await wanted.wait()
-            wanted.clear()
-            request = terminal.request
-            try:
-                self._report(await self._reload(), request)
-            except CoordinatorError as error:
-                terminal.send(request=request, error=str(error))
 
     async def _reload(self) -> LoadedApp:
         """Serve the code on the disk. Raises CoordinatorError, and then keeps the old code."""
         process, app = await self._supervisor.prepare()
         try:
-            if (registration := self._registration_of(app)) != self._registration:
-                offered = own_part(registration, self._constraints, self._catalog.current.tasks)
-                async with self._registering:
-                    await self._cluster.internal.register_app(offered)
-                    self._registered = offered
-                    # This worker's owners check arguments against its catalog. The lock is held until the
-                    # switch, because the new catalog wakes `_follow_catalog`, which would register the old code.
-                    catalog = await self._catalog.get(lambda _: False)
-                if not all(pool in catalog.pools for pool in registration.instance.slots):
-                    raise CoordinatorError("cannot fetch the catalog from the masters")
+            request = self._registration.request_for(app)
+            await self._registration.announce_reload(request)
         except BaseException:
             process.retire()
             raise
         self._supervisor.switch(process, app.code)
-        self._serve(app, registration, "")
-        self._attach()
+        self._serve(app, request, problem="")
+        self._offer_tasks()
         return app
 
     def start_webhooks(self) -> list[str]:
@@ -237,49 +264,11 @@ class Executor:
         process.activity.note()
         return process
 
-    def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
-        """Register the app and attach to the shard workers, in the background."""
-        instance = self._registration.instance
-        self._hello.incarnation, self._hello.address = incarnation, grpc_address
-        instance.id, instance.incarnation, instance.app = self._settings.id, incarnation, self._settings.app
-        instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
-        self._background = [
-            asyncio.create_task(self._follow_catalog()),
-            asyncio.create_task(self._follow_limits()),
-            asyncio.create_task(self._follow_metrics()),
-            asyncio.create_task(self._quotas.keep_renewing()),
-        ]
-        if self._terminal:
-            self._background.append(asyncio.create_task(self._follow_terminal(self._terminal)))
-
     async def forget(self, user: str) -> None:
         """See `Supervisor.forget`."""
         await self._supervisor.forget(user)
 
-    async def drain(self, grace_s: float) -> None:
-        """Start no more steps, and give running ones `grace_s`. Their tasks move elsewhere, which costs no attempt."""
-        self._is_stopping = True
-        until_s = self._clock.monotonic() + grace_s
-        self._send_status()
-        # Assignments may be on their way, and their owners must hear that they were declined.
-        for _ in range(2):
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._streams.flush(), ACK_TIMEOUT_S)
-        await self._wait_idle(until_s - self._clock.monotonic())
-        for attempt in self._attempts.values():
-            attempt.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
-        await self._wait_idle(CANCEL_GRACE_S + ACK_TIMEOUT_S)
-
-    async def close(self) -> None:
-        """Disconnect, run the shutdown hooks and end the handler processes."""
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, return_exceptions=True)
-        await self._streams.close()
-        for task in self._attempts:
-            task.cancel()
-        await asyncio.gather(*self._attempts, return_exceptions=True)
-        await self._supervisor.close()
+    # State and health
 
     @property
     def running(self) -> int:
@@ -289,7 +278,7 @@ class Executor:
     @property
     def is_draining(self) -> bool:
         """Whether the worker is being drained or stopped."""
-        return self._is_stopping or self._instance.is_draining
+        return self._is_stopping or self._entry.is_draining
 
     @property
     def accepts_tasks(self) -> bool:
@@ -299,133 +288,81 @@ class Executor:
     @property
     def problem(self) -> str:
         """Why some of the app's tasks cannot run here; empty if all can."""
+        problem = self._supervisor.problem or self._registration.problem
+        if problem:
+            return problem
+        # A shorter gap is an ordinary reconnection, and costs no attempt its lease.
         since_s = self._streams.detached_since_s
-        is_detached = (
-            self._has_attached.is_set() and since_s is not None and since_s <= self._clock.monotonic() - self._lease_s
-        )
-        return self._supervisor.problem or self._registration_problem or (self._streams.problem if is_detached else "")
+        is_detached = since_s is not None and since_s <= self._clock.monotonic() - self._lease_s
+        return self._streams.problem if is_detached and self._has_attached.is_set() else ""
 
     async def ping(self) -> None:
-        """Make a round trip through each handler process. Raises CoordinatorError if they cannot start."""
-        while True:
-            with contextlib.suppress(ChannelClosed):
-                await asyncio.gather(*(process.call(Ping()) for process in await self._supervisor.serving()))
-                return
-            await asyncio.sleep(0)  # Let the supervisor notice the exit.
+        """See `AppChecks.ping`."""
+        await self._checks.ping()
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
-        """Run the app's health checks, and return each one's error or "". Raises CoordinatorError."""
-        errors = None
-        try:
-            return (errors := await self._run_checks(timeout_s))
-        finally:
-            self._passes_checks = errors is not None and not any(errors.values())
-            self._was_checked.set()
-
-    async def _run_checks(self, timeout_s: float) -> dict[str, str]:
-        for _ in range(2):  # A task may crash the process during the first try.
-            process, *_others = await self._supervisor.serving()
-            try:
-                return await process.call(CheckDependencies(timeout_s))
-            except ChannelClosed:
-                await asyncio.wait([process.ended])
-        raise CoordinatorError(process.exit_reason)
+        """See `AppChecks.check_dependencies`."""
+        return await self._checks.check_dependencies(timeout_s)
 
     def set_health(self, status: str, reason: str) -> None:
         """Send the health verdict to the dispatchers."""
-        if (status, reason) != self._health:
-            self._health = (status, reason)
+        if status != self._health or reason != self._health_reason:
+            self._health = status
+            self._health_reason = reason
             self._send_status()
 
-    async def _wait_idle(self, timeout_s: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self._attempts:
-                    await asyncio.wait(self._attempts)
+    # The masters
 
-    async def _follow_catalog(self) -> None:
-        await self._register()
-        self._attach()
+    async def _stay_registered(self) -> None:
+        # Broken code must not change what callers may send. In development it may, because a reload repairs it.
+        await self._registration.register(checks=None if self._reloader else self._checks)
+        self._offer_tasks()
         self._streams.start()
         self._has_attached.set()
-        while True:
-            catalog = self._catalog.current
-            instance = catalog.instances.get(self._settings.id)
-            # The masters removed this worker while it was away, or another pool has completed one of its pipelines.
-            if instance is None or self._has_new_pipeline():
-                await self._register()
-            elif instance != self._instance:
-                self._adopt(instance)
-                self._send_status()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if await self._restore_definitions() else RESTORE_RETRY_S):
-                    await self._catalog.wait_for_change(catalog)
+        await self._registration.follow_catalog()
 
-    async def _restore_definitions(self) -> bool:
-        """Register this app's definitions for names that another version has orphaned. Return False on failure."""
-        try:
-            async with self._registering:
-                if not self._is_stopping and (request := restoration(self._registered, self._catalog.current)):
-                    await self._cluster.internal.register_app(request)
-        except CoordinatorError as error:
-            _log.warning("cannot restore the definitions of app %s: %s; retrying", self._settings.app, error)
-            return False
-        return True
-
-    def _has_new_pipeline(self) -> bool:
-        sent = len(self._registered.pipelines)
-        return sent < len(self._registration.pipelines) and sent < len(
-            own_part(self._registration, self._constraints, self._catalog.current.tasks).pipelines
-        )
-
-    def _adopt(self, instance: catalog_pb2.AppInstance) -> None:
+    def _adopt(self, entry: catalog_pb2.AppInstance) -> None:
         """Store this instance's catalog entry, and apply the remediations in it."""
-        switches = instance.cache_switches
-        memory_factor = CACHE_MEMORY_FACTOR if switches.more_memory else 1
-        self.cache.tuning = CacheTuning(switches.compress, memory_factor, switches.write_behind)
-        if instance.restart_unix_ms > self._instance.restart_unix_ms:
+        if entry == self._entry:
+            return
+        switches = entry.cache_switches
+        self.cache.tuning = CacheTuning(
+            compress=switches.compress,
+            memory_factor=CACHE_MEMORY_FACTOR if switches.more_memory else 1,
+            write_behind=switches.write_behind,
+        )
+        if entry.restart_unix_ms > self._entry.restart_unix_ms:
             _log.warning("restarting the handler processes to relieve memory pressure")
             self._supervisor.restart()
-        if instance.is_alive:  # Before the worker's first session, the masters do not know its weight.
-            self._weight = instance.weight
-        self._instance = instance
+        if entry.is_alive:  # Before the worker's first session, the masters do not know its weight.
+            self._weight = entry.weight
+        self._entry = entry
+        self._send_status()
 
-    async def _register(self) -> None:
-        backoff, ours = Backoff(0.05, 2.0), self._registration.instance
+    async def _follow_limits(self) -> None:
         while True:
-            try:
-                catalog = await self._catalog.get()
-                async with self._registering:
-                    self._registered = own_part(self._registration, self._constraints, catalog.tasks)
-                    # Broken code must not change what callers may send. In development, a reload repairs it.
-                    is_new = not self._has_attached.is_set() and not self._terminal
-                    if is_new and (pools := changed_pools(self._registration, self._constraints, catalog)):
-                        await self._was_checked.wait()
-                        self._registered.unless_healthy_pools[:] = [] if self._passes_checks else pools
-                    await self._cluster.internal.register_app(self._registered)
-                instance = (await self._catalog.refresh()).instances.get(ours.id)
-                if instance is not None and instance.incarnation == ours.incarnation:
-                    break
-            except CoordinatorError as error:
-                if (problem := f"cannot register app {ours.app}: {error}") != self._registration_problem:
-                    self._registration_problem = problem
-                    _log.warning("%s; retrying", problem)
-            await asyncio.sleep(backoff.next_s())
-        self._adopt(instance)
-        self._registration_problem = ""
-        _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
+            limits = self._quotas.limits
+            self._supervisor.confine(
+                ProcessLimits(cpu_cores=limits.get("cpu_cores"), memory_gb=limits.get("memory_gb"))
+            )
+            await self._cluster.quotas.policy_cache.updated.wait()
 
-    def _attach(self) -> None:
+    # The dispatchers
+
+    def _offer_tasks(self) -> None:
         """Offer the app's tasks in every pool of this instance, since a newer version may move a task between pools."""
+        request = self._registration.request
         self._offered = {pool: [] for pool in self._offered}
-        for pool in self._registration.instance.slots:
-            self._offered[pool] = [task.name for task in self._registration.tasks if self._may_run(task, pool)]
+        for pool in request.instance.slots:
+            self._offered[pool] = [task.name for task in request.tasks if self._may_run(task, pool)]
         self._send_status()
 
     def _may_run(self, task: catalog_pb2.TaskDefinition, pool: str) -> bool:
-        is_instance = self._constraints is not None and not self._constraints.holds_shards
-        is_trusted = not is_instance or self._pool_settings(pool).cross_user_instances
-        return task.pool == pool or not task.cross_user or is_trusted
+        """Return whether to offer a task in a pool. One that acts for other users needs a trusted instance."""
+        if task.pool == pool or not task.cross_user:
+            return True
+        is_shard_worker = self._constraints is None or self._constraints.holds_shards
+        return is_shard_worker or self._pool_settings(pool).cross_user_instances
 
     def _start_attempt(self, held: Held) -> Listener:
         attempt = ExecutorAttempt(held, self._services)
@@ -434,38 +371,43 @@ class Executor:
         return attempt.link
 
     def _send_status(self) -> None:
-        metrics, step = self._metrics(), STATUS_STEP_PERCENT
+        """Update the offers, and send away the attempts that cannot stay. Call it after any change of either."""
+        metrics = self._metrics()
         for pool, names in self._offered.items():
-            status = dispatch_pb2.InstanceStatus(
-                slots=self._registration.instance.slots[pool] if names and self._supervisor.is_ready(pool) else 0,
-                is_draining=self.is_draining,
-                health=self._health[0],
-                health_reason=self._health[1],
-                weight=self._weight,
-                cpu_percent=metrics.cpu_percent // step * step,
-                memory_percent=metrics.memory_percent // step * step,
-                thinking_ms=self.recorded.thinking_ms,
-                is_dedicated=self._settings.dedicated,
-                app_version=self._app_version,
-            )
-            if any(each.resident_memory_mb and each.pool == pool for each in self._registration.tasks):
-                status.resident_total_mb = self._residents.total_mb
-                status.resident_free_mb = max(0, self._residents.free_mb)
-                status.resident_room_mb = max(0, self._residents.room_mb)
+            status = self._status_of(pool, metrics)
             offer = dispatch_pb2.PoolOffer(pool=pool, task_names=names, status=status)
-            self._holder.offer(offer, 0 if self.is_draining else status.slots, self._quotas.spare_slots)
-        # An unhealthy instance gets no turns, so its residents must move.
-        for attempt in self._attempts.values() if self.is_draining or self._health[0] == "unhealthy" else ():
-            if self.is_draining or attempt.resident:
+            self._holder.offer(offer, slots=0 if self.is_draining else status.slots, spare=self._quotas.spare_slots)
+        if self.is_draining:
+            for attempt in self._attempts.values():
                 attempt.leave()
+        elif self._health == "unhealthy":  # It gets no turns, so its residents must move.
+            for attempt in self._attempts.values():
+                if attempt.resident:
+                    attempt.leave()
         self._streams.on_change()
+
+    def _status_of(self, pool: str, metrics: session_pb2.NodeMetrics) -> dispatch_pb2.InstanceStatus:
+        request = self._registration.request
+        takes_tasks = bool(self._offered[pool]) and self._supervisor.is_ready(pool)
+        status = dispatch_pb2.InstanceStatus(
+            slots=request.instance.slots[pool] if takes_tasks else 0,
+            is_draining=self.is_draining,
+            health=self._health,
+            health_reason=self._health_reason,
+            weight=self._weight,
+            cpu_percent=metrics.cpu_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
+            memory_percent=metrics.memory_percent // STATUS_STEP_PERCENT * STATUS_STEP_PERCENT,
+            thinking_ms=self.recorded.thinking_ms,
+            is_dedicated=self._settings.dedicated,
+            app_version=self._app_version,
+        )
+        if any(task.resident_memory_mb and task.pool == pool for task in request.tasks):
+            status.resident_total_mb = self._residents.total_mb
+            status.resident_free_mb = max(0, self._residents.free_mb)
+            status.resident_room_mb = max(0, self._residents.room_mb)
+        return status
 
     async def _follow_metrics(self) -> None:
         while True:
             await next_tick(STATUS_S)
             self._send_status()
-
-    async def _follow_limits(self) -> None:
-        while True:
-            self._supervisor.confine(self._quotas.limits.get("cpu_cores"), self._quotas.limits.get("memory_gb"))
-            await self._cluster.quotas.policy_cache.updated.wait()

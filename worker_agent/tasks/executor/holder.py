@@ -1,5 +1,8 @@
 """The instance's side of the protocols in dispatch.proto: its streams, its slots and the attempts that it holds. Pure.
 
+Invariant: an attempt's writes are kept, in order, until an owner has acknowledged them. Whichever owner reclaims the
+attempt thus gets all that it lacks.
+
 An attempt is *bound* to the stream that assigned or last reclaimed it. Its writes and requests are sent on that stream,
 and are kept until they are answered. The instance never looks for a new owner: that owner finds the attempt in its
 task's row, and reclaims it.
@@ -15,9 +18,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Protocol
+
+from msgspec import Struct
 
 from coordinator.api.v1.dispatch_pb2 import (
     AttemptMessage,
@@ -29,6 +34,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     DispatcherFrame,
     InstanceFrame,
     OwnerMessage,
+    PoolLoad,
     PoolOffer,
     TaskAssignment,
 )
@@ -60,21 +66,44 @@ class Listener(Protocol):
         """Stop the handler, and then give up the slot. Nothing more is sent or received."""
 
 
+class Outgoing(Struct, frozen=True):
+    """A message that waits for the next frame."""
+
+    message: AttemptMessage
+    size_bytes: int
+
+
+class UnackedWrite(Struct, frozen=True):
+    """A write that the owner has not acknowledged yet."""
+
+    message: AttemptMessage
+    size_bytes: int
+    sent_s: float
+
+
 class Stream:
     """One connection to a shard worker. `wake` is called whenever `Holder.take_frame` has something."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.wake = self.wake_lazily = wake
-        """`wake_lazily` is called for writes that nothing waits for, and may delay the frame."""
+        self.wake = wake
+        self.wake_lazily = wake
+        """Called instead for writes that nothing waits for. It may delay the frame."""
         self.held: dict[int, Held] = {}
-        self.messages: deque[tuple[AttemptMessage, int]] = deque()
+        """The attempts that are bound to it."""
+        self.messages: deque[Outgoing] = deque()
         self.assignments = Counter[str]()
+        """By pool, how many assignments it has brought. From this the dispatcher knows which ones a load counts."""
         self.due_offers: set[str] = set()
         self.due_loads: set[str] = set()
-        self.sent_loads: dict[str, tuple[int, int, int, int, bool]] = {}
+        """The pools whose offer or load may have changed since the last frame."""
+        self.sent_loads: dict[str, PoolLoad] = {}
         self.is_heartbeat_due = False
-        self.heartbeat_s = self.answered_s = self.first_unanswered_s = -math.inf
-        """The send times of the last heartbeat, of the last answered one, and of the first unanswered one."""
+        self.heartbeat_s = -math.inf
+        """When the last heartbeat was sent."""
+        self.answered_s = -math.inf
+        """When the last answered heartbeat was sent."""
+        self.first_unanswered_s = -math.inf
+        """When the first unanswered heartbeat was sent."""
 
 
 class Held:
@@ -89,12 +118,15 @@ class Held:
         self.confirmed_s = confirmed_s
         self.received_s = now_s
         self.writes = 0
-        self.unacked: deque[tuple[AttemptMessage, int, float]] = deque()
-        """The writes without an ack, each with its size and the time at which it was sent."""
+        """How many writes it has made, which is also the number of the latest."""
+        self.unacked: deque[UnackedWrite] = deque()
         self.unacked_bytes = 0
         self.requests: dict[int, AttemptMessage] = {}
+        """The unanswered requests, by number."""
         self.report: AttemptMessage | None = None
-        self.has_slot = self.is_current = True
+        self.has_slot = True
+        self.is_current = True
+        """False once its result is durable or it has been revoked."""
         self.last_write = 0
         """The number of the write that carries the attempt's result; 0 until then."""
 
@@ -110,7 +142,8 @@ class Holder:
     ) -> None:
         self.held: dict[int, Held] = {}
         self.streams: dict[Stream, None] = {}
-        self.pools: dict[str, Slots] = {}
+        """An ordered set, so that simulations are repeatable."""
+        self.pools: dict[str, Slots[Stream]] = {}
         self._offers: dict[str, PoolOffer] = {}
         self._clock = clock
         self._rng = rng
@@ -118,6 +151,7 @@ class Holder:
         self._suspect_s = min(suspect_s, lease_s)
         self._start = start
         self._has_changed_loads = False
+        """Whether some dispatcher may not know the current loads. `check` then tells all of them."""
         self._denied_s = -math.inf
         """When it last told an owner that it does not hold an attempt. That attempt's assignment may still arrive, so
         an assignment that was claimed before this time starts unconfirmed."""
@@ -125,41 +159,68 @@ class Holder:
     @property
     def is_busy(self) -> bool:
         """Whether `check` may have anything to do."""
-        return bool(self.held) or self._has_changed_loads or any(each.has_demand for each in self.pools.values())
+        return bool(self.held) or self._has_changed_loads or self._has_demand()
+
+    def check(self) -> None:
+        """End the attempts whose leases have run out, and send the heartbeats and loads that are due."""
+        now_s = self._clock.monotonic()
+        expired = [held for held in self.held.values() if not self.has_lease(held)]
+        for held in expired:
+            self._revoke(held, "the lease expired: the task's owner did not answer")
+
+        # Three heartbeats fit into `suspect_s`. Each is sent at the check that is nearest to its time.
+        interval_s = self._suspect_s / 3 - CHECK_S / 2
+        has_strays = bool(self._strays(now_s))
+        for stream in self.streams:
+            if (stream.held or has_strays) and now_s >= stream.heartbeat_s + interval_s:
+                self.ping(stream)
+
+        if self._has_changed_loads or self._has_demand():  # A demand may have expired.
+            for pool in self.pools:
+                self._on_slots_changed(pool, tell=self.streams)
+            self._has_changed_loads = False
 
     # Slots
 
     def offer(self, offer: PoolOffer, slots: int, spare: int | None = None) -> None:
-        """Set what a pool offers, and how many tasks it accepts now."""
+        """Set what a pool offers, and how many tasks it accepts now. See `Slots` for `slots` and `spare`."""
         pool = self.pools.setdefault(offer.pool, Slots(self._rng))
         if offer != self._offers.get(offer.pool):
             self._offers[offer.pool] = offer
             for stream in self.streams:
                 stream.due_offers.add(offer.pool)
                 stream.wake()
-        if (slots, spare) != (pool.slots, pool.spare):
-            has_grown, pool.slots, pool.spare = slots > pool.slots, slots, spare
-            self._on_slots_changed(offer.pool, *(self.streams if has_grown else ()))
+        if slots != pool.slots or spare != pool.spare:
+            has_grown = slots > pool.slots
+            pool.slots = slots
+            pool.spare = spare
+            self._on_slots_changed(offer.pool, tell=self.streams if has_grown else ())
 
     def set_has_slot(self, held: Held, has_slot: bool) -> None:
         """Free an attempt's slot, during a wait or at its end, or occupy one again."""
         if has_slot != held.has_slot:
             held.has_slot = has_slot
-            self.pools[held.assignment.pool].occupy(held.assignment.priority, 1 if has_slot else -1)
-            self._on_slots_changed(held.assignment.pool, *filter(None, [held.stream]))
+            pool = held.assignment.pool
+            self.pools[pool].occupy(held.assignment.priority, 1 if has_slot else -1)
+            self._on_slots_changed(pool, tell=[held.stream] if held.stream else ())
 
-    def _on_slots_changed(self, pool: str, *concerned: Stream) -> None:
+    def _on_slots_changed(self, pool: str, tell: Iterable[Stream] = ()) -> None:
+        """Allot the free slots. Their winners and the streams in `tell` get the load now, and the others at `check`."""
         self._has_changed_loads = True
-        for stream in (*concerned, *self.pools[pool].allot(self._clock.monotonic())):
-            assert isinstance(stream, Stream)
+        winners = self.pools[pool].allot(self._clock.monotonic())
+        for stream in (*tell, *winners):
             stream.due_loads.add(pool)
             stream.wake()
+
+    def _has_demand(self) -> bool:
+        return any(pool.has_demand for pool in self.pools.values())
 
     # Streams
 
     def connect(self, wake: Callable[[], None]) -> Stream:
         """Start a stream. The caller adds the hello to its first frame."""
-        self.streams[stream := Stream(wake)] = None
+        stream = Stream(wake)
+        self.streams[stream] = None
         stream.due_offers.update(self._offers)
         stream.due_loads.update(self._offers)
         stream.is_heartbeat_due = True
@@ -177,117 +238,157 @@ class Holder:
     def ping(self, stream: Stream) -> None:
         """Send a heartbeat now."""
         stream.is_heartbeat_due = True
-        stream.due_loads.update(self.pools)  # `is_shared` can expire without any event.
+        stream.due_loads.update(self.pools)  # `PoolLoad.is_shared` can expire without any event.
         stream.wake()
+
+    # Frames to a shard worker
 
     def take_frame(self, stream: Stream) -> InstanceFrame | None:
         """Return the next frame to send, if there is anything."""
-        frame, now_s, size_bytes = InstanceFrame(), self._clock.monotonic(), 0
+        frame = InstanceFrame()
+        now_s = self._clock.monotonic()
+        size_bytes = 0
         while stream.messages and size_bytes < BATCH_BYTES and len(frame.messages) < BATCH_TASKS_MAX:
-            message, message_bytes = stream.messages.popleft()
-            frame.messages.append(message)
-            size_bytes += message_bytes
-        if stream.due_offers:
-            frame.offers.extend(self._offers[each] for each in stream.due_offers)
-            stream.due_offers = set()
+            outgoing = stream.messages.popleft()
+            frame.messages.append(outgoing.message)
+            size_bytes += outgoing.size_bytes
+        while stream.due_offers:
+            frame.offers.append(self._offers[stream.due_offers.pop()])
         while stream.due_loads:
-            pool = stream.due_loads.pop()
-            if (load := self._load(stream, pool, now_s)) != stream.sent_loads.get(pool):
-                free, unreserved, busy, assignments, is_shared = stream.sent_loads[pool] = load
-                frame.loads.add(
-                    pool=pool, free=free, unreserved=unreserved, busy=busy, assignments=assignments, is_shared=is_shared
-                )
+            load = self._load(stream, stream.due_loads.pop(), now_s)
+            if load != stream.sent_loads.get(load.pool):
+                stream.sent_loads[load.pool] = load
+                frame.loads.append(load)
         if stream.is_heartbeat_due:
-            if stream.answered_s >= stream.heartbeat_s:
-                stream.first_unanswered_s = now_s
-            stream.is_heartbeat_due, stream.heartbeat_s, frame.is_heartbeat = False, now_s, True
-            frame.held.extend(stream.held)
-            frame.strays.update({each.id: each.assignment.task_id for each in self._strays(now_s)})
+            self._add_heartbeat(frame, stream, now_s)
         if not size_bytes and not frame.ByteSize():
             return None
         frame.sent_s = now_s
         return frame
 
-    def _load(self, stream: Stream, name: str, now_s: float) -> tuple[int, int, int, int, bool]:
+    def _load(self, stream: Stream, name: str, now_s: float) -> PoolLoad:
         pool = self.pools[name]
-        return *pool.free_for(stream), pool.busy, stream.assignments[name], pool.is_shared(now_s)
+        free = pool.free_for(stream)
+        return PoolLoad(
+            pool=name,
+            free=free.total,
+            unreserved=free.unreserved,
+            busy=pool.busy,
+            assignments=stream.assignments[name],
+            is_shared=pool.recent_users.has_several(now_s),
+        )
+
+    def _add_heartbeat(self, frame: InstanceFrame, stream: Stream, now_s: float) -> None:
+        if stream.answered_s >= stream.heartbeat_s:  # All earlier ones have been answered.
+            stream.first_unanswered_s = now_s
+        stream.is_heartbeat_due = False
+        stream.heartbeat_s = now_s
+        frame.is_heartbeat = True
+        frame.held.extend(stream.held)
+        for stray in self._strays(now_s):
+            frame.strays[stray.id] = stray.assignment.task_id
 
     def _strays(self, now_s: float) -> list[Held]:
         since_s = now_s - self._suspect_s
         return [
-            each for each in self.held.values() if not each.stream or max(each.confirmed_s, each.received_s) < since_s
+            held for held in self.held.values() if not held.stream or max(held.confirmed_s, held.received_s) < since_s
         ]
+
+    # Frames from a shard worker
 
     def on_frame(self, stream: Stream, frame: DispatcherFrame) -> None:
         """Apply a frame from a shard worker."""
         now_s = self._clock.monotonic()
         for message in frame.messages:
-            kind, held = message.WhichOneof("kind"), self.held.get(message.attempt_id)
+            kind = message.WhichOneof("kind")
+            held = self.held.get(message.attempt_id)
             if held is None:
                 if kind == "assignment":
-                    self._on_assignment(stream, message, frame.heard_s, now_s)
+                    self._on_assignment(stream, message, heard_s=frame.heard_s, now_s=now_s)
                 elif kind == "reclaim":
                     self._denied_s = now_s
                     _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_unknown=True))
+            # A new owner sends these two on a stream to which the attempt is not bound.
             elif kind == "revocation":
                 self._revoke(held, message.revocation)
-            elif kind == "reclaim" and message.reclaim < held.writes - len(held.unacked):
-                # The owner lacks writes that cannot be sent again. Either its shard was recovered from an older copy,
-                # and it must end the attempt, or it has been replaced, and can change nothing.
-                _send(stream, AttemptMessage(attempt_id=held.id, is_unknown=True))
             elif kind == "reclaim":
-                self._on_ack(held, message.reclaim)
-                self._bind(held, stream)
-            elif held.stream is not stream:
-                continue
-            elif kind == "ack":
-                self._on_ack(held, message.ack)
-            elif kind == "reply" and held.requests.pop(message.reply.number, None) is not None:
-                held.listener.on_reply(message.reply)
-            elif kind == "notice":
-                held.listener.on_notice(message.notice)
+                self._on_reclaim(stream, held, stored_writes=message.reclaim)
+            elif held.stream is stream:  # Otherwise it is from a former owner.
+                self._on_answer(held, kind, message)
+
         for confirmation in frame.confirmations:
             stream.answered_s = max(stream.answered_s, confirmation.sent_s)
-            for held in filter(None, map(stream.held.get, confirmation.attempt_ids)):
-                _confirm(held, confirmation.sent_s)
-        for demand in frame.demands:
-            if pool := self.pools.get(demand.pool):
-                pool.set_demand(stream, demand, now_s)
-                self._on_slots_changed(demand.pool, stream)
+            for attempt_id in confirmation.attempt_ids:
+                if attempt_id in stream.held:
+                    _confirm(stream.held[attempt_id], confirmation.sent_s)
 
-    def _on_assignment(self, stream: Stream, message: OwnerMessage, confirmed_s: float, now_s: float) -> None:
+        for demand in frame.demands:
+            if demand.pool in self.pools:
+                self.pools[demand.pool].set_demand(stream, demand, now_s)
+                self._on_slots_changed(demand.pool, tell=[stream])
+
+    def _on_assignment(self, stream: Stream, message: OwnerMessage, *, heard_s: float, now_s: float) -> None:
+        """Start or decline an attempt. When its owner claimed it, that owner had what was sent until `heard_s`."""
         assignment = message.assignment
         stream.assignments[assignment.pool] += 1
-        if self.pools[assignment.pool].accept(stream, assignment.priority, assignment.user, now_s):
-            confirmed_s = confirmed_s if confirmed_s > self._denied_s else -math.inf
-            held = Held(message.attempt_id, assignment, confirmed_s, now_s)
-            self.held[held.id] = stream.held[held.id] = held
-            held.stream, held.listener = stream, self._start(held)
-            # The first step needs a recent confirmation. Ask now, so that it arrives while the handler starts.
-            if confirmed_s < now_s - self._suspect_s / 2:
-                self.ping(stream)
-            # The dispatcher has counted this slot itself, so its load can wait for the next frame.
-            stream.due_loads.add(assignment.pool)
-            self._on_slots_changed(assignment.pool)
-        else:
+        slots = self.pools[assignment.pool]
+        if not slots.accept(stream, priority=assignment.priority, user=assignment.user, now_s=now_s):
             _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_declined=True))
-            self._on_slots_changed(assignment.pool, stream)
-
-    def _bind(self, held: Held, stream: Stream) -> None:
-        if not held.is_current:
+            self._on_slots_changed(assignment.pool, tell=[stream])
             return
+
+        confirmed_s = heard_s if heard_s > self._denied_s else -math.inf
+        held = Held(message.attempt_id, assignment, confirmed_s=confirmed_s, now_s=now_s)
+        self.held[held.id] = held
+        stream.held[held.id] = held
+        held.listener = self._start(held)
+        held.stream = stream
+        # The first step needs a recent confirmation. Ask now, so that it arrives while the handler starts.
+        if confirmed_s < now_s - self._suspect_s / 2:
+            self.ping(stream)
+        # The dispatcher has counted this slot itself, so its load can wait for the next frame.
+        stream.due_loads.add(assignment.pool)
+        self._on_slots_changed(assignment.pool)
+
+    def _on_reclaim(self, stream: Stream, held: Held, *, stored_writes: int) -> None:
+        """Bind an attempt to a new owner's stream, and send it all that is unanswered."""
+        acked_writes = held.writes - len(held.unacked)
+        if stored_writes < acked_writes:
+            # The owner lacks writes that cannot be sent again. Either its shard was recovered from an older copy, and
+            # it must end the attempt, or it has been replaced, and can change nothing.
+            _send(stream, AttemptMessage(attempt_id=held.id, is_unknown=True))
+            return
+        self._on_ack(held, stored_writes)
+        if not held.is_current:  # The owner already has its result.
+            return
+
         if held.stream:
             del held.stream.held[held.id]
-        held.stream, stream.held[held.id] = stream, held
-        for message in (*filter(None, [held.report]), *(each for each, _, _ in held.unacked), *held.requests.values()):
-            _send(stream, message)
+        held.stream = stream
+        stream.held[held.id] = held
+        if held.report:
+            _send(stream, held.report)
+        for write in held.unacked:
+            _send(stream, write.message)
+        for request in held.requests.values():
+            _send(stream, request)
         self.ping(stream)
+
+    def _on_answer(self, held: Held, kind: str | None, message: OwnerMessage) -> None:
+        if kind == "ack":
+            self._on_ack(held, message.ack)
+        elif kind == "notice":
+            held.listener.on_notice(message.notice)
+        elif kind == "reply" and message.reply.number in held.requests:  # Otherwise it was withdrawn or answered.
+            del held.requests[message.reply.number]
+            held.listener.on_reply(message.reply)
 
     def _on_ack(self, held: Held, number: int) -> None:
         sent_s = -math.inf
-        while held.unacked and held.unacked[0][0].write.number <= number:
-            _, size_bytes, sent_s = held.unacked.popleft()
-            held.unacked_bytes -= size_bytes
+        while held.unacked and held.unacked[0].message.write.number <= number:
+            write = held.unacked.popleft()
+            held.unacked_bytes -= write.size_bytes
+            sent_s = write.sent_s
         _confirm(held, sent_s)
         if held.last_write and number >= held.last_write:
             self._forget(held)
@@ -301,21 +402,8 @@ class Holder:
         del self.held[held.id]
         if held.stream:
             del held.stream.held[held.id]
-        held.stream, held.is_current = None, False
-
-    def check(self) -> None:
-        """End the attempts whose leases have run out, and send the heartbeats and loads that are due."""
-        now_s = self._clock.monotonic()
-        for held in [each for each in self.held.values() if not self.has_lease(each)]:
-            self._revoke(held, "the lease expired: the task's owner did not answer")
-        has_strays = bool(self._strays(now_s))
-        for stream in self.streams:
-            if (stream.held or has_strays) and now_s >= stream.heartbeat_s + self._suspect_s / 3 - CHECK_S / 2:
-                self.ping(stream)
-        if self._has_changed_loads or any(each.has_demand for each in self.pools.values()):
-            for name in self.pools:
-                self._on_slots_changed(name, *self.streams)
-            self._has_changed_loads = False
+        held.stream = None
+        held.is_current = False
 
     # Methods that attempts call
 
@@ -337,18 +425,22 @@ class Holder:
 
     def write(self, held: Held, write: AttemptWrite) -> int:
         """Send a write, and return its number. One with a result gives up the slot."""
-        write.number = held.writes = held.writes + 1
+        held.writes += 1
+        write.number = held.writes
         message = AttemptMessage(attempt_id=held.id, write=write)
-        held.unacked.append((message, size_bytes := _send(held.stream, message), self._clock.monotonic()))
+        size_bytes = _send(held.stream, message)
+        held.unacked.append(UnackedWrite(message, size_bytes, sent_s=self._clock.monotonic()))
         held.unacked_bytes += size_bytes
         if write.HasField("result"):
-            held.last_write, held.requests = write.number, {}
+            held.last_write = write.number
+            held.requests = {}  # Nobody waits for their answers any more.
             self.set_has_slot(held, False)
         return held.writes
 
     def request(self, held: Held, request: AttemptRequest) -> None:
         """Send a request, which has a new number, or withdraw the one with its number."""
-        _send(held.stream, message := AttemptMessage(attempt_id=held.id, request=request))
+        message = AttemptMessage(attempt_id=held.id, request=request)
+        _send(held.stream, message)
         if request.is_withdrawn:
             held.requests.pop(request.number, None)
         else:
@@ -361,10 +453,14 @@ class Holder:
 
 
 def _send(stream: Stream | None, message: AttemptMessage) -> int:
+    """Queue a message, and return its size. Without a stream it is dropped, and a reclaim sends it again."""
     size_bytes = message.ByteSize()
     if stream:
-        stream.messages.append((message, size_bytes))
-        (stream.wake_lazily if message.write.is_lazy else stream.wake)()
+        stream.messages.append(Outgoing(message, size_bytes))
+        if message.write.is_lazy:
+            stream.wake_lazily()
+        else:
+            stream.wake()
     return size_bytes
 
 

@@ -1,13 +1,23 @@
-"""Limit the log of one attempt. Pure."""
+"""Limit the log of one attempt. Pure.
+
+Invariant: about HEAD_CHARS and TAIL_CHARS are stored at most, and the log says where lines are missing.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import NamedTuple
 
 HEAD_CHARS = 1 << 20
 TAIL_CHARS = 64 << 10
 LINE_OVERHEAD_CHARS = 32
+"""What each line counts besides its text, so that empty lines are limited too."""
+
+
+class _Line(NamedTuple):
+    unix_ms: int
+    text: str
 
 
 class LineLimiter:
@@ -16,8 +26,9 @@ class LineLimiter:
     def __init__(self, store: Callable[[int, str], None]) -> None:
         self._store = store
         self._room_chars = HEAD_CHARS
-        self._tail: deque[tuple[int, str]] = deque()
-        self._tail_chars = self._omitted = 0
+        self._tail: deque[_Line] = deque()
+        self._tail_chars = 0
+        self._omitted = 0
 
     def write(self, unix_ms: int, text: str) -> None:
         """Add a line."""
@@ -27,20 +38,24 @@ class LineLimiter:
             if self._room_chars <= 0:
                 self._store(unix_ms, "[log truncated: its last lines follow when the attempt ends]")
             return
-        self._tail.append((unix_ms, text))
+        self._tail.append(_Line(unix_ms, text))
         self._tail_chars += len(text) + LINE_OVERHEAD_CHARS
         while self._tail_chars > TAIL_CHARS and len(self._tail) > 1:
-            self._tail_chars -= len(self._tail.popleft()[1]) + LINE_OVERHEAD_CHARS
+            dropped = self._tail.popleft()
+            self._tail_chars -= len(dropped.text) + LINE_OVERHEAD_CHARS
             self._omitted += 1
 
     def renew(self) -> None:
         """Start again with the whole limit, so that a handler that runs for months keeps its log."""
         self.close()
-        self._room_chars, self._tail_chars, self._omitted = HEAD_CHARS, 0, 0
+        self._room_chars = HEAD_CHARS
+        self._tail_chars = 0
+        self._omitted = 0
 
     def close(self) -> None:
         """Pass on the last lines. Idempotent."""
         if self._tail:
-            self._store(self._tail[0][0], f"[{self._omitted} lines omitted]")
+            self._store(self._tail[0].unix_ms, f"[{self._omitted} lines omitted]")
         while self._tail:
-            self._store(*self._tail.popleft())
+            line = self._tail.popleft()
+            self._store(line.unix_ms, line.text)

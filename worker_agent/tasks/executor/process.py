@@ -1,8 +1,10 @@
 """One handler process, as the executor sees it.
 
+Invariant: when `ended` is done, the process and all its descendants are gone, and `exit_reason` says why.
+
 A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and
 exits when its current ones end. It is killed only if it exceeds the memory limit, has been stopped by a signal, or
-cannot even receive a cancellation.
+cannot even receive a cancellation. monitor.py watches for most of these.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ import contextlib
 import itertools
 import json
 import logging
-import os
 import secrets
 import sys
 import time
@@ -67,21 +68,15 @@ from worker_agent.runtime.requests import (
     Submit,
 )
 from worker_agent.runtime.resources import SdkSettings
+from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
 CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
-BLOCKED_S_MAX = 10.0
-"""A process is retired after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
-does not count, because on a busy machine a new process would be no faster."""
-STOPPED_S_MAX = 2.0
-MONITOR_INTERVAL_S = 0.5
 METRICS_INTERVAL_S = 1.0
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
-RETIRE_MEMORY_SHARE = 0.75
-"""Retire a process once it has used this share of the room between its initial size and the limit."""
 OUTPUT_BYTES_PER_S = 1 << 20
 """The process's output is read no faster than this, so that a flood cannot occupy the worker's event loop."""
 OUTPUT_PAUSE_S = 0.02
@@ -92,6 +87,7 @@ LOG_END_S_MAX = 5.0
 """How long to wait for the end of an attempt's log, which is missing only if the app has corrupted the pipe."""
 
 _WITH_FLOATS = (Submit, CheckSubmission, Commit, ReserveTokens, ReportUsage, SettleTokens)
+"""The requests whose numbers get into values that other tasks share, such as quotas. They must not be NaN."""
 _log = logging.getLogger(__name__)
 
 
@@ -101,13 +97,27 @@ def _prefer_to_kill(process_id: int) -> None:
         Path(f"/proc/{process_id}/oom_score_adj").write_text("1000")
 
 
+class PoolSize(NamedTuple):
+    """What an app asks of each instance for one pool."""
+
+    slots: int
+    processes: int
+    """0 if the pool shares a process with others."""
+
+
+class ProcessLimits(NamedTuple):
+    """What the operating system lets a handler process use. None leaves the worker's own limit."""
+
+    cpu_cores: float | None = None
+    memory_gb: float | None = None
+
+
 class LoadedApp(NamedTuple):
     """One version of an app, and what it defines."""
 
     code: CodeSnapshot
     definitions: catalog_pb2.RegisterAppRequest
-    pools: dict[str, tuple[int, int]]
-    """Each pool's slots and processes."""
+    pools: dict[str, PoolSize]
     webhook_paths: list[str]
 
 
@@ -134,11 +144,34 @@ class RunningAttempt(Protocol):
         """Add one line to the handler's log. It is valid Unicode of limited length, without the newline."""
 
 
+class _OutputTail:
+    """The end of what a process has written outside any attempt, such as the stack trace of a crash."""
+
+    def __init__(self) -> None:
+        self.total_chars = 0
+        self._text = ""
+
+    def add(self, text: str) -> None:
+        self.total_chars += len(text)
+        self._text = (self._text + text)[-OUTPUT_CHARS_MAX:]
+
+    def lines_since(self, start: int) -> list[str]:
+        """Return what was written since `total_chars` was `start`."""
+        chars = self.total_chars - start
+        if not chars:
+            return []
+        lines = self._text[-chars:].splitlines()
+        if chars > len(self._text):
+            lines.insert(0, f"[{chars - len(self._text)} characters of the process's output dropped]")
+        return lines
+
+
 class HandlerProcess:
     """Starts a handler process, runs attempts in it, and removes its process tree at the end."""
 
     def __init__(
         self,
+        *,
         settings: WorkerSettings,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
@@ -158,20 +191,22 @@ class HandlerProcess:
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._token = secrets.token_hex(16)
+        """Proves that a connection to the local port comes from this process."""
         self._child: RunProcess | None = None
         self._channel: RuntimeChannel | None = None
         self._connected = asyncio.Event()
         """Also set if the process ends without connecting."""
         self._ending = asyncio.Event()
+        """Tells `_live` to stop the process."""
         self._background: list[asyncio.Task[Any]] = []
-        self._limits: tuple[float | None, float | None] = (None, None)
+        self._limits = ProcessLimits()
         self._is_started = False
         self._log_reader = LogReader()
         self._log_ends: dict[int, asyncio.Future[None]] = {}
-        self._output = ""
-        """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
-        self._output_chars = 0
+        """By attempt, what is resolved when the pipe has brought the mark at the end of its log."""
+        self._output = _OutputTail()
         self.attempts: dict[int, RunningAttempt] = {}
+        """By the number that names them in this process's messages and log."""
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt or webhook."""
@@ -183,13 +218,15 @@ class HandlerProcess:
         """Empty until it has imported the app."""
         self.ended = asyncio.create_task(self._live())
 
+    # Starting
+
     async def load(self, code: CodeSnapshot | None) -> LoadedApp:
         """Import the app from a snapshot, or for None from the disk. Call it once. Raises ConfigError."""
         reason = f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup"
         timer = self._loop.call_later(IMPORT_TIMEOUT_S, self.kill, reason)
         try:
             await self._connected.wait()
-            if self._channel is not None:
+            if self._channel is not None:  # The process reads the snapshot before any command.
                 content = code.content.encode() if code else b""
                 self._channel.write(len(content).to_bytes(4) + content)
             encoded, pools = await self._set_up(Load(self._sdk))
@@ -200,7 +237,12 @@ class HandlerProcess:
         finally:
             timer.cancel()
         self.app_version = code.version
-        return LoadedApp(code, catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(encoded)), pools, paths)
+        return LoadedApp(
+            code=code,
+            definitions=catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(encoded)),
+            pools={name: PoolSize(slots, processes) for name, (slots, processes) in pools.items()},
+            webhook_paths=paths,
+        )
 
     async def start(self) -> None:
         """Run the loaded app's startup hooks, unless that is done. Raises ConfigError."""
@@ -222,6 +264,8 @@ class HandlerProcess:
             self.retire()
             raise
 
+    # Running attempts
+
     def call(self, command: Request[R]) -> asyncio.Future[R]:
         """Send a `Command` to handler/main.py. Raises ChannelClosed if the process is gone."""
         if self._channel is None:
@@ -241,33 +285,38 @@ class HandlerProcess:
         Raises:
             ChannelClosed: The process died. See `exit_reason`.
         """
-        number, output_start = next(self._numbers), self._output_chars
+        number = next(self._numbers)
+        output_start = self._output.total_chars
         reply = self.call(RunAttempt(number, invocation))
-        self.attempts[number], self._log_ends[number] = attempt, self._loop.create_future()
+        self.attempts[number] = attempt
+        self._log_ends[number] = self._loop.create_future()
         self.activity.note()
         self.has_worked = True
         try:
-            await asyncio.wait([reply])
+            await asyncio.wait([reply])  # Unlike `await reply`, a cancellation here leaves the reply to arrive.
             await self._finish_log(number, reply, output_start)
-            return reply.result()[0]
+            run_result, _has_logged = reply.result()
+            return run_result
         except asyncio.CancelledError:
             await self._cancel(number, reply, invocation.name)
             await self._finish_log(number, reply, output_start)
             raise
         finally:
-            if reply.done() and not reply.exception() and (started_s := reply.result()[0][0].started_s):
-                attempt.note_start(started_s, is_running=False)
-            del self.attempts[number], self._log_ends[number]
+            if reply.done() and not reply.exception():
+                (handled, _changes), _has_logged = reply.result()
+                if handled.started_s:
+                    attempt.note_start(handled.started_s, is_running=False)
+            del self.attempts[number]
+            del self._log_ends[number]
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
 
     async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]:
         """Return the result of `Replay.out_of_time` for an attempt, or (0, "") if the process does not answer."""
-        for number, each in self.attempts.items():
-            if each is attempt:
-                with contextlib.suppress(ChannelClosed, TimeoutError):
-                    return await asyncio.wait_for(self.call(OutOfTime(number)), CANCEL_GRACE_S)
-                break
+        number = next((number for number, each in self.attempts.items() if each is attempt), None)
+        if number is not None:
+            with contextlib.suppress(ChannelClosed, TimeoutError):
+                return await asyncio.wait_for(self.call(OutOfTime(number)), CANCEL_GRACE_S)
         return 0, ""
 
     async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> None:
@@ -276,26 +325,79 @@ class HandlerProcess:
         is_acked = ack.done() and not ack.exception()
         if reply.done():
             return
-        if is_acked:
+        if is_acked:  # The event loop runs, so the other attempts can finish.
             self.retire(f"task {name} did not stop within {CANCEL_GRACE_S:g} s")
         else:
             self.kill("its event loop is blocked; use a plain function for blocking code")
 
+    def _serve_at_once(self, number: int, request: RuntimeRequest) -> asyncio.Future[Any] | None:
+        attempt = self.attempts.get(number)
+        return attempt.serve_at_once(request) if attempt else None
+
+    async def _serve(self, number: int, request: RuntimeRequest) -> Response:
+        if number not in self.attempts:
+            raise TaskCancelled("the attempt has ended")
+        if isinstance(request, _WITH_FLOATS):
+            try:
+                json.dumps(msgspec.to_builtins(request), allow_nan=False)
+            except ValueError as error:
+                raise InvalidRequest(f"invalid argument in a ctx call: {error}") from None
+        return await self.attempts[number].serve(request)
+
+    # Logs and other output
+
+    def feed(self, data: bytes) -> None:
+        """Pass log lines to their attempts, and copy the process's other output to the worker's log."""
+        records, other = self._log_reader.feed(data)
+        late_lines = []
+        for number, unix_ms, line in records:
+            if line is None:  # The mark at the end of an attempt's log.
+                end = self._log_ends.get(number)
+                if end and not end.done():
+                    end.set_result(None)
+            elif number in self.attempts:
+                self.attempts[number].write_log(unix_ms, line)
+            else:
+                late_lines.append(line)
+        text = other.decode(errors="replace")
+        self._output.add(text)
+        unowned = "\n".join([*late_lines, text])[-OUTPUT_CHARS_MAX:].strip()
+        if unowned:
+            _log.info("app: %s", unowned)
+        if self._child is not None:
+            pause_s = len(data) / OUTPUT_BYTES_PER_S
+            if late_lines or text:
+                pause_s = max(pause_s, OUTPUT_PAUSE_S)
+            self._child.set_reading(False)
+            self._loop.call_later(pause_s, self._child.set_reading, True)
+
     async def _finish_log(self, number: int, reply: asyncio.Future[tuple[RunResult, bool]], output_start: int) -> None:
         """Wait for the lines that are still in the pipe. If the process has died, add its output during the attempt."""
-        if isinstance(reply.exception(), ChannelClosed) if reply.done() else self._ending.is_set():
+        has_died = isinstance(reply.exception(), ChannelClosed) if reply.done() else self._ending.is_set()
+        if has_died:
             await asyncio.wait([self.ended])
-            chars = self._output_chars - output_start
-            lines = self._output[-chars:].splitlines() if chars else []
-            if chars > len(self._output):
-                lines.insert(0, f"[{chars - len(self._output)} characters of the process's output dropped]")
-            for line in lines:
+            for line in self._output.lines_since(output_start):
                 self.attempts[number].write_log(time.time_ns() // 1_000_000, line)
-        elif reply.done() and (reply.exception() or reply.result()[1]) and not self._log_ends[number].done():
-            if reply.exception():  # The attempt may not have marked the end of its log. `Cancel` makes it do so.
-                self.call(Cancel(number)).cancel()
-            ends: list[asyncio.Future[None]] = [self._log_ends[number], self.ended]
-            await asyncio.wait(ends, timeout=LOG_END_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            return
+        log_end = self._log_ends[number]
+        if not reply.done() or log_end.done():  # The log of a stuck handler has no end to wait for.
+            return
+        if reply.exception():  # The attempt may not have marked the end of its log. `Cancel` makes it do so.
+            self.call(Cancel(number)).cancel()
+        else:
+            _run_result, has_logged = reply.result()
+            if not has_logged:
+                return
+        ends: list[asyncio.Future[None]] = [log_end, self.ended]
+        await asyncio.wait(ends, timeout=LOG_END_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+
+    # The life of the process
+
+    def confine(self, limits: ProcessLimits) -> None:
+        """Apply operating-system limits if they have changed."""
+        if self._child is not None and not self._ending.is_set() and limits != self._limits:
+            self._limits = limits
+            limit_process(self._child, self._settings.id, cpu_cores=limits.cpu_cores, memory_gb=limits.memory_gb)
 
     def retire(self, reason: str = "") -> None:
         """Take no more attempts, and exit gracefully after the current ones."""
@@ -309,57 +411,25 @@ class HandlerProcess:
         if not self.attempts:
             self._ending.set()
 
-    def confine(self, cpu_cores: float | None, memory_gb: float | None) -> None:
-        """Apply operating-system limits if they have changed."""
-        if self._child is not None and not self._ending.is_set() and (cpu_cores, memory_gb) != self._limits:
-            self._limits = cpu_cores, memory_gb
-            limit_process(self._child, self._settings.id, cpu_cores, memory_gb)
-
     def kill(self, reason: str) -> None:
         """End the process without running its shutdown hooks."""
         self.exit_reason = self.exit_reason or f"the handler process was killed: {reason}"
         self._end()
 
-    def _end(self, _: object = None) -> None:
+    def _end(self, _done: object = None) -> None:
+        """Stop the process now, whether or not it has attempts."""
         self.retire()
         self._ending.set()
 
-    def feed(self, data: bytes) -> None:
-        """Pass log lines to their attempts, and copy the process's other output to the worker's log."""
-        records, other = self._log_reader.feed(data)
-        late = []
-        for number, unix_ms, line in records:
-            if line is None:
-                if (end := self._log_ends.get(number)) and not end.done():
-                    end.set_result(None)
-            elif attempt := self.attempts.get(number):
-                attempt.write_log(unix_ms, line)
-            else:
-                late.append(line)
-        text = other.decode(errors="replace")
-        self._output, self._output_chars = (self._output + text)[-OUTPUT_CHARS_MAX:], self._output_chars + len(text)
-        if unowned := "\n".join([*late, text])[-OUTPUT_CHARS_MAX:].strip():
-            _log.info("app: %s", unowned)
-        if self._child is not None:
-            self._child.set_reading(False)
-            pause_s = max(len(data) / OUTPUT_BYTES_PER_S, OUTPUT_PAUSE_S if late or text else 0)
-            self._loop.call_later(pause_s, self._child.set_reading, True)
-
     async def _live(self) -> None:
         run_id = f"handler-{secrets.token_hex(8)}"
-        temporary = ""
         try:
-            temporary = self.temporary = await in_thread(create_directory, self._confinement.temporary_prefix)
-            self._watchdog.begin(run_id, temporary)
-            with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
-                endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
-                command = [sys.executable, "-P", "-u", "-m", "worker_agent.handler.main", self._settings.app]
-                command += [SPARE_ARGUMENT] * self._is_spare
-                environment = {**without_secrets(), **dict(self._confinement.variables), ENDPOINT_VARIABLE: endpoint}
-                environment |= dict.fromkeys(TEMPORARY_VARIABLES, temporary)
-                environment["PYTHONHASHSEED"] = str(self._sdk.hash_seed)
-                self._child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
-                _prefer_to_kill(self._child.process_id)
+            self.temporary = await in_thread(create_directory, self._confinement.temporary_prefix)
+            self._watchdog.begin(run_id, self.temporary)
+            self._listener = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+            with contextlib.closing(self._listener):
+                _host, port = self._listener.sockets[0].getsockname()
+                self._child = await self._start_child(run_id, port)
                 exited = asyncio.create_task(self._child.wait())
                 exited.add_done_callback(self._end)
                 await self._ending.wait()
@@ -367,28 +437,27 @@ class HandlerProcess:
         except OSError as error:
             self.exit_reason = f"cannot create a handler process: {error}"
         finally:
-            if temporary:  # Nothing waits for it, so that the tasks of a dead process are retried at once.
-                self._loop.run_in_executor(None, remove_tree, temporary)
+            if self.temporary:  # Nothing waits for it, so that the tasks of a dead process are retried at once.
+                self._loop.run_in_executor(None, remove_tree, self.temporary)
             self._watchdog.end(run_id)
             self._connected.set()
             self.retired.set()
             self._on_change()
 
-    async def _stop(self, child: RunProcess, exited: asyncio.Task[int]) -> None:
-        is_graceful = not self.exit_reason
-        if is_graceful and self._is_started:
-            with contextlib.suppress(ChannelClosed, TimeoutError):
-                async with asyncio.timeout(self._settings.stop_grace_s):
-                    await self._collect_metrics()
-                    await self.call(Close())
-        for task in self._background:
-            task.cancel()
-        await asyncio.wait([exited], timeout=EXIT_GRACE_S if is_graceful and self._channel else 0)
-        status = await child.stop(0)
-        await asyncio.wait([exited, *self._background])
-        self.exit_reason = self.exit_reason or f"the handler process died: {describe_exit(status)}"
-        if status and self._is_started:
-            _log.warning("%s", self.exit_reason)
+    async def _start_child(self, run_id: str, port: int) -> RunProcess:
+        command = [sys.executable, "-P", "-u", "-m", "worker_agent.handler.main", self._settings.app]
+        if self._is_spare:
+            command.append(SPARE_ARGUMENT)
+        environment = {
+            **without_secrets(),
+            **dict(self._confinement.variables),
+            **dict.fromkeys(TEMPORARY_VARIABLES, self.temporary),
+            ENDPOINT_VARIABLE: f"{port}:{self._token}",
+            "PYTHONHASHSEED": str(self._sdk.hash_seed),  # A replay must iterate over a set in the same order.
+        }
+        child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
+        _prefer_to_kill(child.process_id)
+        return child
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         token = b""
@@ -402,22 +471,28 @@ class HandlerProcess:
         writer.transport.set_protocol(self._channel)  # The process sends nothing more until it is called.
         self._channel.connection_made(writer.transport)
         self._writer = writer  # It would close the connection when it is collected.
-        self._background.append(reading := asyncio.create_task(self._channel.run()))
+        reading = asyncio.create_task(self._channel.run())
         reading.add_done_callback(self._end)
+        self._background.append(reading)
         self._connected.set()
 
-    def _serve_at_once(self, number: int, request: RuntimeRequest) -> asyncio.Future[Any] | None:
-        return attempt.serve_at_once(request) if (attempt := self.attempts.get(number)) else None
+    async def _stop(self, child: RunProcess, exited: asyncio.Task[int]) -> None:
+        is_graceful = not self.exit_reason  # Only `kill` has set it so far.
+        if is_graceful and self._is_started:
+            with contextlib.suppress(ChannelClosed, TimeoutError):
+                async with asyncio.timeout(self._settings.stop_grace_s):
+                    await self._collect_metrics()
+                    await self.call(Close())
+        for task in self._background:  # This closes the channel, which tells the process to exit.
+            task.cancel()
+        await asyncio.wait([exited], timeout=EXIT_GRACE_S if is_graceful and self._channel else 0)
+        status = await child.stop(0)
+        await asyncio.wait([exited, *self._background])
+        self.exit_reason = self.exit_reason or f"the handler process died: {describe_exit(status)}"
+        if status and self._is_started:
+            _log.warning("%s", self.exit_reason)
 
-    async def _serve(self, number: int, request: RuntimeRequest) -> Response:
-        if number not in self.attempts:
-            raise TaskCancelled("the attempt has ended")
-        if isinstance(request, _WITH_FLOATS):  # NaN must not get into values that other tasks share, such as quotas.
-            try:
-                json.dumps(msgspec.to_builtins(request), allow_nan=False)
-            except ValueError as error:
-                raise InvalidRequest(f"invalid argument in a ctx call: {error}") from None
-        return await self.attempts[number].serve(request)
+    # Measurements
 
     async def _poll_metrics(self) -> None:
         try:
@@ -429,41 +504,29 @@ class HandlerProcess:
             self._recorded.set_gauges(self, [])
 
     async def _collect_metrics(self) -> None:
-        (events, gauges, notes), (latencies, starts) = await asyncio.gather(
-            self.call(CollectMetrics()), self.call(CollectLatencies())
-        )
+        metrics, timings = await asyncio.gather(self.call(CollectMetrics()), self.call(CollectLatencies()))
+        latencies, starts = timings
         self._recorded.add_latencies(latencies)
         for number, started_s in starts:
-            if attempt := self.attempts.get(number):
-                attempt.note_start(started_s, is_running=True)
+            if number in self.attempts:
+                self.attempts[number].note_start(started_s, is_running=True)
+        events, gauges, notes = metrics
         self._recorded.add(events)
         self._recorded.set_gauges(self, gauges)
         self._recorded.add_notes(notes)
 
     async def _monitor(self) -> None:
         assert self._child is not None
-        bytes_max, initial_bytes = self._settings.handler_memory_bytes_max, 0
-        ping: asyncio.Future[None] | None = None
-        blocked_s = cpu_s = 0.0
-        with contextlib.suppress(psutil.Error):
-            process = psutil.Process(self._child.process_id)
+        with contextlib.suppress(psutil.Error):  # The process has gone, which `_live` notices too.
+            monitor = ProcessMonitor(
+                self._child.process_id,
+                bytes_max=self._settings.handler_memory_bytes_max,
+                ping=lambda: self.call(Ping()),
+                retire=self.retire,
+                kill=self.kill,
+            )
             while not self._ending.is_set():
-                used_bytes = process.memory_info().rss
-                initial_bytes = initial_bytes or used_bytes
-                if used_bytes > bytes_max:
-                    self.kill(f"it used {used_bytes} bytes, over worker.handler_memory_bytes_max = {bytes_max}")
-                elif used_bytes - initial_bytes > RETIRE_MEMORY_SHARE * (bytes_max - initial_bytes):
-                    self.retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
-                elif ping is None or ping.done():
-                    ping, blocked_s, cpu_s = self.call(Ping()), 0.0, sum(process.cpu_times()[:2])
-                else:
-                    status, old_cpu_s, cpu_s = process.status(), cpu_s, sum(process.cpu_times()[:2])
-                    is_busy = status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP) and os.name == "posix"
-                    blocked_s += min(cpu_s - old_cpu_s, MONITOR_INTERVAL_S) if is_busy else MONITOR_INTERVAL_S
-                    if status == psutil.STATUS_STOPPED and blocked_s >= STOPPED_S_MAX:
-                        self.kill(f"it has been stopped by a signal for {blocked_s:g} s")
-                    elif blocked_s >= BLOCKED_S_MAX:
-                        self.retire(f"its event loop has been blocked for {blocked_s:.0f} s")
-                if self.attempts or blocked_s:
+                monitor.check()
+                if self.attempts or monitor.blocked_s:  # Otherwise the ticks slow down, so that an idle worker sleeps.
                     self.activity.note()
                 await self.activity.next_tick(MONITOR_INTERVAL_S)

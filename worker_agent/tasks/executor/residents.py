@@ -1,7 +1,7 @@
 """Admit the resident programs of one instance by memory, queue their starts, and put the least recently used to sleep.
 
-A resident reserves its whole memory limit, from its assignment until its processes are gone. It starts once that memory
-is really free, and in the order of arrival.
+Invariant: the residents that have started never reserve more than the instance's total. Each reserves its whole memory
+limit, from its assignment until its processes are gone, and they start in the order of arrival.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from worker_agent.tasks.executor.process import HandlerProcess
 
 WARM_S_MIN = 2.0
 """A resident is not evicted this soon after its start or a turn. The turn that has woken it may be on its way."""
-START_S_MAX, START_IDLE_S_MAX = 60.0, 1.0
-"""Starts are queued to share the CPUs. One that takes longer, or has stopped computing, keeps no other waiting."""
+START_S_MAX = 60.0
+"""Starts are queued to share the CPUs. One that takes longer than this keeps no other waiting."""
+START_IDLE_S_MAX = 1.0
+"""Nor does one that has not computed for this long."""
 RECHECK_S = 1.0
 
 
@@ -33,6 +35,7 @@ class MemoryReservation:
     state: str = "queued"
     """See ResidentReport in resident.proto."""
     since_s: float = 0
+    """When it last reported its state."""
     is_evicted: bool = False
     """It has been asked to sleep, and has not refused."""
     process: HandlerProcess | None = None
@@ -71,9 +74,8 @@ class Residents:
     async def wait_for_start(self, reservation: MemoryReservation) -> None:
         """Return when a resident may start. Raises InstanceFull if no other can make room for it."""
         while not self._may_start(reservation):
-            while self.free_mb < 0 and (evictable := self._evictable()):
-                (oldest := min(evictable, key=lambda each: each.since_s)).is_evicted = True
-                oldest.ask_to_sleep()
+            self._evict_for_room()
+            # Refuse only the latest arrival, since that may leave enough for those before it.
             if self.free_mb < 0 and reservation is self._in_state("queued")[-1]:
                 raise InstanceFull("this instance has no memory for another resident", retry_after_s=0)
             with suppress(TimeoutError):
@@ -83,10 +85,11 @@ class Residents:
 
     def set_state(self, reservation: MemoryReservation, state: str) -> None:
         """Take a resident's state. If it was asked to sleep, any state but "stopping" is a refusal."""
-        if state == "busy":
+        if state == "busy":  # The turn that it expected has begun.
             reservation.expected.clear()
-        if reservation.state != "stopping":
-            reservation.state, reservation.since_s = state, self._clock.monotonic()
+        if reservation.state != "stopping":  # That state is final.
+            reservation.state = state
+            reservation.since_s = self._clock.monotonic()
             reservation.is_evicted = state == "stopping"
             self._notify()
 
@@ -96,12 +99,26 @@ class Residents:
             self._notify()
             self._on_change()
 
+    def _evict_for_room(self) -> None:
+        """Ask the least recently used residents to sleep, until all others fit."""
+        while self.free_mb < 0:
+            oldest = min(self._evictable(), key=lambda each: each.since_s, default=None)
+            if oldest is None:
+                return
+            oldest.is_evicted = True
+            oldest.ask_to_sleep()
+
     def _may_start(self, reservation: MemoryReservation) -> bool:
-        used_mb = sum(each.memory_mb for each in self.reservations.values() if each.state != "queued")
-        recent = (each for each in self._in_state("starting") if each.since_s + START_S_MAX > self._clock.monotonic())
-        starts = sum(each.idle_s() < START_IDLE_S_MAX for each in recent)
         is_next = reservation is self._in_state("queued")[0]
-        return is_next and used_mb + reservation.memory_mb <= self.total_mb and starts < self._starts_max
+        # Unlike `free_mb`, this counts the evicted residents that are still there.
+        used_mb = sum(each.memory_mb for each in self.reservations.values() if each.state != "queued")
+        fits = used_mb + reservation.memory_mb <= self.total_mb
+        return is_next and fits and self._count_busy_starts() < self._starts_max
+
+    def _count_busy_starts(self) -> int:
+        now_s = self._clock.monotonic()
+        recent = [each for each in self._in_state("starting") if now_s < each.since_s + START_S_MAX]
+        return sum(each.idle_s() < START_IDLE_S_MAX for each in recent)
 
     def _in_state(self, state: str) -> list[MemoryReservation]:
         return [each for each in self.reservations.values() if each.state == state]

@@ -1,10 +1,14 @@
-"""Keep one stream to each shard worker, and carry a `Holder`'s frames over it."""
+"""Keep one stream to each shard worker, and carry a `Holder`'s frames over it.
+
+Invariant: a stream that has broken, even without notice, is replaced before the leases of its attempts end.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import random
+from collections.abc import Set
 from contextlib import suppress
 from typing import Any
 
@@ -35,11 +39,14 @@ class Streams:
         self._clock = clock
         self._lease_s = lease_s
         self._connections: dict[str, asyncio.Task[None]] = {}
+        """By address."""
         self._attached: set[Stream] = set()
+        """The streams on which a frame has arrived."""
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = BackgroundTasks(lambda _, error: _log.error("internal error in a task stream", exc_info=error))
         self.detached_since_s: float | None = clock.monotonic() - lease_s
-        """Since when it has no stream that a shard worker has answered; None while it has one."""
+        """Since when it has no stream that a shard worker has answered; None while it has one. It starts a lease in
+        the past, so that an instance that has never attached has a problem at once."""
         self.problem = "not attached to a shard worker yet"
 
     def start(self) -> None:
@@ -73,13 +80,21 @@ class Streams:
     async def _follow_map(self) -> None:
         while True:
             with suppress(CoordinatorError):
-                table = await (self._calls.map.poll if self._connections else self._calls.map.refresh)(MAP_TIMEOUT_S)
-                addresses = table.worker_addresses()
-                for address in addresses - self._connections.keys():
-                    self._connections[address] = self._tasks.spawn(self._stay_attached(address))
-                for address in self._connections.keys() - addresses:
-                    self._connections.pop(address).cancel()
-            await (next_tick(MAP_CHECK_S) if self._connections else asyncio.sleep(CHECK_S))
+                if self._connections:
+                    table = await self._calls.map.poll(MAP_TIMEOUT_S)
+                else:
+                    table = await self._calls.map.refresh(MAP_TIMEOUT_S)
+                self._connect_to(table.worker_addresses())
+            if self._connections:
+                await next_tick(MAP_CHECK_S)
+            else:  # It can run nothing until it knows a shard worker.
+                await asyncio.sleep(CHECK_S)
+
+    def _connect_to(self, addresses: Set[str]) -> None:
+        for address in addresses - self._connections.keys():
+            self._connections[address] = self._tasks.spawn(self._stay_attached(address))
+        for address in self._connections.keys() - addresses:
+            self._connections.pop(address).cancel()
 
     async def _stay_attached(self, address: str) -> None:
         backoff = Backoff(0.05, RECONNECT_S_MAX, random.Random(), jitter=0.5)
@@ -88,37 +103,53 @@ class Streams:
                 await self._attach(address, backoff)
             except CoordinatorError as error:
                 self.problem = f"not attached to any shard worker; the last error from {address}: {error}"
-            # A late reconnection would lose running attempts.
-            await asyncio.sleep(min(backoff.next_s(), CHECK_S) if self._holder.held else backoff.next_s())
+            delay_s = backoff.next_s()
+            if self._holder.held:  # A late reconnection would lose running attempts.
+                delay_s = min(delay_s, CHECK_S)
+            await asyncio.sleep(delay_s)
 
     async def _attach(self, address: str, backoff: Backoff) -> None:
         """Run one connection, and raise the CoordinatorError that ends it."""
         link = await self._calls.connect(address, self._calls.clock(MAP_TIMEOUT_S))
-        call, has_frame = link.dispatch.Attach(), DelayedEvent()
+        call = link.dispatch.Attach()
+        has_frame = DelayedEvent()
         stream = self._holder.connect(has_frame.set)
         stream.wake_lazily = has_frame.set_soon
-        reader = asyncio.create_task(self._read(call, stream, address, backoff))
+        reader = asyncio.create_task(self._read(call, stream, address=address, backoff=backoff))
         writer = asyncio.create_task(self._write(call, stream, has_frame))  # If it fails, the reader gets the status.
         try:
-            # A connection can break without either end noticing. Without attempts, the link's pings find that.
-            while not (await asyncio.wait([reader], timeout=self._lease_s / 2))[0]:
-                waited_s = stream.heartbeat_s - max(stream.answered_s, stream.first_unanswered_s)
-                if stream.heartbeat_s > stream.answered_s and waited_s > self._lease_s / 3:
-                    raise TimedOut(f"{address} has not answered for {waited_s:.1f} s")
-            reader.result()
+            await self._watch(reader, stream, address)
         finally:
-            self._holder.disconnect(stream)
-            if stream in self._attached:
-                self._attached.remove(stream)
-                _log.info("detached from the shard worker at %s", address)
-                self.detached_since_s = None if self._attached else self._clock.monotonic()
+            self._detach(stream, address)
             for each in (reader, writer, call):
                 each.cancel()
             await asyncio.gather(reader, writer, return_exceptions=True)
 
+    async def _watch(self, reader: asyncio.Task[None], stream: Stream, address: str) -> None:
+        """Raise the reader's error, or TimedOut if heartbeats go unanswered.
+
+        A connection can break without either end noticing. Without attempts there are no heartbeats, and the link's
+        own pings find that.
+        """
+        while True:
+            await asyncio.wait([reader], timeout=self._lease_s / 2)
+            if reader.done():
+                return reader.result()
+            # Measure up to the last heartbeat instead of now, so that a stall of this process blames nobody.
+            waited_s = stream.heartbeat_s - max(stream.answered_s, stream.first_unanswered_s)
+            if stream.heartbeat_s > stream.answered_s and waited_s > self._lease_s / 3:
+                raise TimedOut(f"{address} has not answered for {waited_s:.1f} s")
+
+    def _detach(self, stream: Stream, address: str) -> None:
+        self._holder.disconnect(stream)
+        if stream in self._attached:
+            self._attached.remove(stream)
+            _log.info("detached from the shard worker at %s", address)
+            self.detached_since_s = None if self._attached else self._clock.monotonic()
+
     async def _write(self, call: Any, stream: Stream, has_frame: asyncio.Event) -> None:
         frame = self._holder.take_frame(stream)
-        assert frame is not None
+        assert frame is not None, "a new stream has a heartbeat due"
         frame.hello.CopyFrom(self._hello)
         while True:
             if stream.messages:  # Some messages did not fit into the frame.
@@ -129,7 +160,8 @@ class Streams:
             has_frame.clear()
             frame = self._holder.take_frame(stream)
 
-    async def _read(self, call: Any, stream: Stream, address: str, backoff: Backoff) -> None:
+    async def _read(self, call: Any, stream: Stream, *, address: str, backoff: Backoff) -> None:
+        """Pass frames to the holder, and raise the CoordinatorError that ends the stream."""
 
         def on_frame(frame: DispatcherFrame) -> None:
             if stream not in self._attached:

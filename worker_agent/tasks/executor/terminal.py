@@ -1,4 +1,7 @@
-"""A worker's connection to the `clusterctl dev` that started it. coordinator/dev/terminal.py has the messages."""
+"""A worker's connection to the `clusterctl dev` that started it. coordinator/dev/terminal.py has the messages.
+
+Invariant: sending never waits, so a terminal that is paused or gone cannot stall the worker.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ class Terminal(logging.Handler):
 
     def show(self, task: TaskAssignment, text: str) -> None:
         """Show a line of a task."""
-        self._show(" ".join(filter(None, (task.name, task.user))), text)
+        self._show(f"{task.name} {task.user}" if task.user else task.name, text)
 
     def emit(self, record: logging.LogRecord) -> None:
         self._show(self._worker_id, record.getMessage().removeprefix("app: "))

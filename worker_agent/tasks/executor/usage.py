@@ -1,4 +1,7 @@
-"""Charge an attempt's use of the disk, the network and the CPU to its user, and make it wait for the user's rates."""
+"""Charge an attempt's use of the disk, the network and the CPU to its user, and make it wait for the user's rates.
+
+Invariant: use is charged after it has happened, and never refused. A user over a limit is only slowed.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ class AttemptUsage:
 
     def __init__(
         self,
+        *,
         user: str,
         rates: UserRates,
         recorded: RecordedMetrics,
@@ -38,6 +42,7 @@ class AttemptUsage:
         self._log = log
         self._on_delay = on_delay
         self._slowed_by: set[str] = set()
+        """The resources about which the task's log has a note."""
         self._delayed_until_s = 0.0
 
     def log(self, text: str) -> None:
@@ -49,7 +54,8 @@ class AttemptUsage:
         if self._clock.monotonic() < self.exempt_until_s:
             return False
         self._add(amounts)
-        buckets, now_s = self._rates.buckets(self.user), self._clock.monotonic()
+        buckets = self._rates.buckets(self.user)
+        now_s = self._clock.monotonic()
         exceeded = [resource for resource in amounts if pause_s and buckets.delay_s(resource, now_s)]
         for resource in exceeded:
             self._note_pause(resource, pause_s)
@@ -58,25 +64,31 @@ class AttemptUsage:
     async def pay(self, resource: str, amount: float) -> None:
         """Charge the use of a resource in `MEASURED`, and wait until the use so far is within the user's rate limit."""
         self._add({resource: amount})
-        place = (buckets := self._rates.buckets(self.user)).added[resource]
-        while delay_s := buckets.delay_s(resource, self._clock.monotonic(), place):
-            self._note_pause(resource, pause_s := min(delay_s + 0.001, PAUSE_S_MAX))
+        # Wait only for the use up to here, so that the user's later use cannot delay this call forever.
+        place = self._rates.buckets(self.user).added[resource]
+        while True:
+            delay_s = self._rates.buckets(self.user).delay_s(resource, self._clock.monotonic(), place)
+            if not delay_s:
+                return
+            pause_s = min(delay_s + 0.001, PAUSE_S_MAX)
+            self._note_pause(resource, pause_s)
             await asyncio.sleep(pause_s)
-            buckets = self._rates.buckets(self.user)
 
     def _add(self, amounts: dict[str, float]) -> None:
-        if used := {name: amount for name, amount in amounts.items() if 0 < amount < AMOUNT_MAX}:
+        used = {name: amount for name, amount in amounts.items() if 0 < amount < AMOUNT_MAX}
+        if used:
             self._rates.add(self.user, used, self._grant())
             self._recorded.add(("", f"task_{name}_per_min", amount, 1) for name, amount in used.items())
 
     def _note_pause(self, resource: str, pause_s: float) -> None:
         if resource not in self._slowed_by:
             self._slowed_by.add(resource)
-            self.log(
-                f"[this user is being slowed to the limit {MEASURED[resource].limit}; see `clusterctl quota show`]"
-            )
+            limit = MEASURED[resource].limit
+            self.log(f"[this user is being slowed to the limit {limit}; see `clusterctl quota show`]")
         now_s = self._clock.monotonic()
-        if (added_s := now_s + pause_s - max(now_s, self._delayed_until_s)) > 0:  # Concurrent pauses count once.
-            self._delayed_until_s = now_s + pause_s
+        until_s = now_s + pause_s
+        added_s = until_s - max(now_s, self._delayed_until_s)  # Concurrent pauses count once.
+        if added_s > 0:
+            self._delayed_until_s = until_s
             self._recorded.add([("", "user_slowed_s_per_min", added_s, 1)])
             self._on_delay(added_s)

@@ -1,4 +1,8 @@
-"""Turn a handler's reads of logs and keys into state requests, and its changes to logs into mutations."""
+"""Turn a handler's reads of logs and keys into state requests, and its changes to logs into mutations.
+
+Invariant: between two commit points, a handler that reads the same thing twice gets the same answer. The first answer
+to arrive is kept in `Reads`, and concurrent reads adopt it.
+"""
 
 from __future__ import annotations
 
@@ -6,59 +10,84 @@ import json
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from coordinator.api.v1 import state_pb2
-from coordinator.api.v1.state_pb2 import Item, LogPage, LogRange, Mutation, ReadRequest, ScanRequest
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from msgspec import Struct, field
+
+from coordinator.api.v1.state_pb2 import Item, LogChange, LogPage, LogRange, Mutation, ReadRequest, ScanRequest
+from coordinator.common.model.keys import SCHEDULE_PREFIX
+from coordinator.features.schedules.rate import runs_per_minute
 from worker_agent.data.state.writes import SCAN_ITEMS_MAX
 from worker_agent.runtime.requests import Changes, ReadLog
 
 Send = Callable[[ReadRequest | ScanRequest], Awaitable[Any]]
 
 
-def log_read(key: str) -> str:
-    """Return the name under which `read_log` keeps the bounds of a log."""
-    return f"{SYSTEM_PREFIX}log/{key}"
+class LogBounds(Struct, frozen=True):
+    """A log as it was first read. See LogPage in state.proto."""
+
+    id: int
+    first: int
+    end: int
 
 
-async def read_log(send: Send, request: ReadLog, reads: dict[str, Item]) -> str | None:
+class Reads(Struct):
+    """What a handler has read. To read the current state instead, pass a new one."""
+
+    values: dict[str, Item] = field(default_factory=dict)
+    """By key. A key that does not exist has version 0."""
+    logs: dict[str, LogBounds] = field(default_factory=dict)
+    key_lists: dict[str, str] = field(default_factory=dict)
+    """By prefix, the answer to `ReadKeys`."""
+    schedule_rates: str | None = None
+    """The answer to `ListSchedules`."""
+
+
+async def read_log(send: Send, request: ReadLog, reads: Reads) -> str | None:
     """Answer a `ReadLog`. The first read of a log fixes its end in `reads`, so that later ones agree with it."""
-    name = log_read(request.key)
+    key = request.key
     wanted = LogRange(start=request.start, last=request.last, limit=request.limit)
-    if name in reads:
-        seen = LogPage.FromString(reads[name].value)
-        if request.last == 0:
-            return json.dumps([seen.first, seen.end, seen.end, []])
-        wanted.end = seen.end
-    elif request.key in reads and reads[request.key].version:
+    if key in reads.logs:
+        bounds = reads.logs[key]
+        if request.last == 0:  # Only the bounds are wanted.
+            return json.dumps([bounds.first, bounds.end, bounds.end, []])
+        wanted.end = bounds.end
+    elif key in reads.values and reads.values[key].version:  # The key holds a value, and not a log.
         return None
-    response = await send(ReadRequest(keys=[request.key], log=wanted))
-    if response.items and name not in reads:
-        reads.setdefault(request.key, response.items[0])
+
+    response = await send(ReadRequest(keys=[key], log=wanted))
+    if response.items and key not in reads.logs:  # The same, found out only now.
+        reads.values.setdefault(key, response.items[0])
         return None
     page = response.log
-    bounds = LogPage(id=page.id, first=page.first, end=page.end).SerializeToString()
-    seen = LogPage.FromString(reads.setdefault(name, Item(value=bounds)).value)
-    if page.id != seen.id:  # It was deleted since, which is like a trim of everything.
-        page = LogPage(start=seen.end)
-    elif page.end != seen.end and not wanted.HasField("end"):  # A concurrent read has fixed a different end first.
+    bounds = reads.logs.setdefault(key, LogBounds(id=page.id, first=page.first, end=page.end))
+    if page.id != bounds.id:  # It was deleted since, which is like a trim of everything.
+        page = LogPage(start=bounds.end)
+    elif page.end != bounds.end and not wanted.HasField("end"):  # A concurrent read has fixed a different end first.
         return await read_log(send, request, reads)
     texts = [value.decode(errors="surrogateescape") for value in page.values]
-    return json.dumps([seen.first, seen.end, min(page.start, seen.end), texts])
+    return json.dumps([bounds.first, bounds.end, min(page.start, bounds.end), texts])
 
 
-async def read_keys(send: Send, prefix: str, reads: dict[str, Item]) -> str:
-    """Answer a `ReadKeys`, and keep the answer in `reads`."""
-    name = f"{SYSTEM_PREFIX}keys/{prefix}"
-    if name not in reads:
-        keys: list[str] = []
-        from_key = prefix
-        while True:
-            page = await send(ScanRequest(prefix=prefix, from_key=from_key, limit=SCAN_ITEMS_MAX, keys_only=True))
-            keys += (item.key for item in page.items)
-            if not (from_key := page.next_key):
-                break
-        reads.setdefault(name, Item(value=json.dumps(keys).encode()))
-    return reads[name].value.decode()
+async def read_keys(send: Send, prefix: str, reads: Reads) -> str:
+    """Answer a `ReadKeys`."""
+    if prefix in reads.key_lists:
+        return reads.key_lists[prefix]
+    keys: list[str] = []
+    from_key = prefix
+    while True:
+        page = await send(ScanRequest(prefix=prefix, from_key=from_key, limit=SCAN_ITEMS_MAX, keys_only=True))
+        keys += (item.key for item in page.items)
+        from_key = page.next_key
+        if not from_key:
+            return reads.key_lists.setdefault(prefix, json.dumps(keys))
+
+
+async def read_schedule_rates(send: Send, reads: Reads) -> str:
+    """Answer a `ListSchedules`."""
+    if reads.schedule_rates is None:
+        page = await send(ScanRequest(prefix=SCHEDULE_PREFIX, limit=SCAN_ITEMS_MAX))
+        rates = {item.key.removeprefix(SCHEDULE_PREFIX): runs_per_minute(item.value) for item in page.items}
+        reads.schedule_rates = reads.schedule_rates or json.dumps(rates)
+    return reads.schedule_rates
 
 
 def add_logs(mutations: Iterable[Mutation], changes: Changes) -> list[Mutation]:
@@ -66,8 +95,8 @@ def add_logs(mutations: Iterable[Mutation], changes: Changes) -> list[Mutation]:
     by_key = {mutation.key: mutation for mutation in mutations}
     for key, change in changes.logs.items():
         values = [text.encode() for text in change.values]
-        log = state_pb2.LogChange(values=values, trim_before=change.trim_before, keep=change.keep)
-        by_key.setdefault(key, Mutation(key=key)).log.CopyFrom(log)
+        mutation = by_key.setdefault(key, Mutation(key=key))
+        mutation.log.CopyFrom(LogChange(values=values, trim_before=change.trim_before, keep=change.keep))
     for key in changes.deleted:
         by_key[key].replaces = True
     return list(by_key.values())

@@ -1,4 +1,8 @@
-"""The executor's side of an attempt's waits: its signals, its time limit, and when it should leave memory."""
+"""The executor's side of an attempt's waits: its signals, its time limit, and when it should leave memory.
+
+Invariant: suspending is only advice to the handler, and loses nothing. The owner keeps every signal until the journal
+has consumed it, and runs the task again when the same condition holds.
+"""
 
 from __future__ import annotations
 
@@ -21,16 +25,18 @@ IN_MEMORY_S_PER_ENTRY = 1.0
 loop that sleeps forever therefore ends up staying in memory, and replays take a bounded share of its time."""
 CLOCK_CHECK_S = 60.0
 """A wait reads the cluster's clock at least this often, because that clock can jump."""
-CROWDED, FULL = 200, 2000
-"""Thresholds of idle attempts on one instance. From `CROWDED` on, only attempts with long journals stay in memory, and
-from `FULL` on, none does. Attempts that await children are exempt."""
+CROWDED = 200
+"""With this many idle attempts on one instance, only those that have long journals or await children stay in memory."""
+FULL = 2000
+"""With this many, only those that await children stay."""
+NEVER_UNIX_MS = 10**14
 EXTENSION_S_MAX = 900.0
 """The most that throttling can add to a timeout. Without a bound, an endless download would hold its slot for days."""
 
 
 def in_memory_s(request: Wait, entries: int, idle_attempts: int) -> float:
     """Return how long an idle attempt whose step log has `entries` should stay in memory."""
-    if request.activity in ("running", "held"):
+    if request.activity in ("running", "held"):  # Suspending would cut a step or a workspace short.
         return math.inf
     if idle_attempts >= FULL and not request.children:
         return 0
@@ -50,6 +56,7 @@ class TimeLimit:
         self._left_s = assignment.timeout_s
         self._extension_left_s = EXTENSION_S_MAX
         self._running_since_s: float | None = None
+        """When `_left_s` was last brought up to date. None while the clock is stopped."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_idle = False
         self._pauses = 0
@@ -59,9 +66,9 @@ class TimeLimit:
         self._running_since_s = self._loop.time()
         self._timer = self._loop.call_later(self._left_s, self._on_expiry)
 
-    def update(self, is_idle: bool, *, renews: bool = False, extra_s: float = 0) -> None:
+    def update(self, *, is_idle: bool, renews: bool = False, extra_s: float = 0) -> None:
         """Stop the clock if `is_idle`, or else run it. `renews` resets the limit to the timeout plus `extra_s`."""
-        if self._timer is None:
+        if self._timer is None:  # It has not started, or is closed.
             return
         self._timer.cancel()
         now_s = self._loop.time()
@@ -72,14 +79,16 @@ class TimeLimit:
         self._is_idle = is_idle
         is_stopped = is_idle or self._pauses > 0
         self._running_since_s = None if is_stopped else now_s
-        deadline_ms = self._assignment.deadline_unix_ms or 10**14
-        delay_s = min(math.inf if is_stopped else self._left_s, (deadline_ms - self._clock.wall_ms()) / 1000)
+        deadline_ms = self._assignment.deadline_unix_ms or NEVER_UNIX_MS
+        to_deadline_s = (deadline_ms - self._clock.wall_ms()) / 1000
+        delay_s = to_deadline_s if is_stopped else min(self._left_s, to_deadline_s)
         self._timer = self._loop.call_later(delay_s, self._on_expiry)
 
     def extend(self, delay_s: float) -> None:
         """Extend the timeout by the time spent throttled."""
         if self._running_since_s is not None:
-            self._left_s += (added_s := min(delay_s, self._extension_left_s))
+            added_s = min(delay_s, self._extension_left_s)
+            self._left_s += added_s
             self._extension_left_s -= added_s
             self.update(is_idle=False)
 
@@ -114,7 +123,12 @@ class Waiter:
         self._signals: dict[str, Signal] = {}
         self._request: Wait | None = None
         self._changed = asyncio.Event()
-        self._has_progressed = self._must_yield = self.must_leave = self._is_lingering = False
+        self.must_leave = False
+        """See `leave`."""
+        self._must_yield = False
+        """Whether the owner has asked it to let its user's next task run."""
+        self._has_committed = False
+        self._is_lingering = False
 
     @property
     def is_idle(self) -> bool:
@@ -128,8 +142,12 @@ class Waiter:
     def notify(self, notice: AttemptNotice) -> None:
         """Apply a notice's signals and request to yield. If a consumed signal is resent, the handler drops it again."""
         for each in notice.signals:
-            self._signals.setdefault(each.id, Signal(each.id, each.name, each.value, each.sent_unix_ms, each.sender))
-        self._must_yield |= notice.must_yield
+            signal = Signal(
+                id=each.id, name=each.name, value=each.value, sent_unix_ms=each.sent_unix_ms, sender=each.sender
+            )
+            self._signals.setdefault(each.id, signal)
+        if notice.must_yield:
+            self._must_yield = True
         self._wake()
 
     def leave(self) -> None:
@@ -147,23 +165,28 @@ class Waiter:
 
     def note_commit(self) -> None:
         """Note that this attempt has made a commit point."""
-        self._has_progressed = True
+        self._has_committed = True
 
     async def wait(self, request: Wait, stay_s: float) -> Wakeup:
         """Wait until a signal arrives or the wait's time is up. After `stay_s`, tell the handler to suspend instead."""
-        self.condition, loop = None, asyncio.get_running_loop()
-        leave_at_s = loop.time() + stay_s
+        self.condition = None
+        loop = asyncio.get_running_loop()
+        suspend_at_s = loop.time() + stay_s
         try:
-            if not self._outcome(request, stay_s):
+            if not self._wakeup(request, stay_s):  # A wait that is already over is not reported, and keeps its slot.
                 self._request = request
                 self._on_change()
-            while not (wakeup := self._outcome(request, leave_at_s - loop.time())):
-                left_s = (request.until_unix_ms or 10**14) / 1000 - self._clock.wall_ms() / 1000
+            while True:
+                wakeup = self._wakeup(request, suspend_at_s - loop.time())
+                if wakeup:
+                    break
+                due_in_s = ((request.until_unix_ms or NEVER_UNIX_MS) - self._clock.wall_ms()) / 1000
+                timeout_s = min(due_in_s, suspend_at_s - loop.time(), CLOCK_CHECK_S)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(min(left_s, leave_at_s - loop.time(), CLOCK_CHECK_S) + 0.001):
+                    async with asyncio.timeout(timeout_s + 0.001):  # The cluster's clock counts whole milliseconds.
                         await self._changed.wait()
         finally:
-            if self._request is request:
+            if self._request is request:  # Otherwise a newer wait has replaced it.
                 self._request = None
                 self._on_change()
         if wakeup.must_suspend:
@@ -191,23 +214,28 @@ class Waiter:
                     await self._changed.wait()
         return not self.must_leave
 
-    def _outcome(self, request: Wait, stay_s: float) -> Wakeup | None:
+    def _wakeup(self, request: Wait, stay_s: float) -> Wakeup | None:
+        """Return how a wait ends, or None if it goes on."""
         now_ms = self._clock.wall_ms()
-        is_committed = request.activity == "committed"
-        if is_committed and self._has_progressed and (self._must_yield or self.must_leave):
-            # Suspend even if the wait is over, or a busy loop would never yield.
+        is_commit_point = request.activity == "committed"
+        # Suspend even if the wait is over, or a busy loop would never yield. Each attempt gets to commit once first.
+        if is_commit_point and self._has_committed and (self._must_yield or self.must_leave):
             return Wakeup(now_ms, [], must_suspend=True)
-        oldest = {
+
+        oldest_by_name = {
             each.name: each
             for each in reversed(self._signals.values())
             if admits(request.signals, request.senders, each.name, each.sender)
         }
-        if oldest or 0 < request.until_unix_ms <= now_ms:
-            return Wakeup(now_ms, list(oldest.values()))
-        if stay_s == math.inf:
+        is_due = 0 < request.until_unix_ms <= now_ms
+        if oldest_by_name or is_due:
+            return Wakeup(now_ms, list(oldest_by_name.values()))
+
+        if stay_s == math.inf:  # It cannot be suspended.
             return None
-        is_long_sleep = not request.signals and not request.children and request.until_unix_ms > now_ms + 1000 * stay_s
-        if stay_s <= 0 or is_long_sleep or self.must_leave or (is_committed and self._must_yield):
+        is_sleep = not request.signals and not request.children
+        outlasts_stay = stay_s <= 0 or (is_sleep and request.until_unix_ms > now_ms + 1000 * stay_s)
+        if outlasts_stay or self.must_leave or (is_commit_point and self._must_yield):
             return Wakeup(now_ms, [], must_suspend=True)
         return None
 

@@ -16,7 +16,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent.data.state import limits, logs
 from worker_agent.data.state.upkeep import Upkeep
 from worker_agent.runtime.requests import ReadLog
-from worker_agent.tasks.executor.user_state import read_log
+from worker_agent.tasks.executor.user_state import Reads, read_log
 
 SETTINGS = StateSettings(user_keys_max=2, user_bytes_max=100_000)
 
@@ -133,7 +133,7 @@ async def test_a_user_is_reported_while_near_a_limit(ann: Ann) -> None:
 
 
 async def test_an_attempt_does_not_see_later_appends_or_another_log(ann: Ann) -> None:
-    reads: dict[str, Any] = {}
+    reads = Reads()
 
     async def send(request: Any) -> Any:
         request.user = "ann"

@@ -10,13 +10,18 @@ import pytest
 
 from coordinator.common.model.errors import ConfigError
 from worker_agent.tasks.executor import supervisor
+from worker_agent.tasks.executor.process import ProcessLimits
+
+
+def make_supervisor() -> supervisor.Supervisor:
+    return supervisor.Supervisor(settings=Mock(), sdk=Mock(), recorded=Mock(), on_change=Mock(), confinement=Mock())
 
 
 async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error is reported as the pool's problem, and the failed process is retired."""
     process = Mock(load=AsyncMock(side_effect=KeyError("odd")), attempts={})
     monkeypatch.setattr(supervisor, "HandlerProcess", Mock(return_value=process))
-    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
+    owner = make_supervisor()
     owner.start({"default": 0})
     await owner._changed.wait()
     with pytest.raises(ConfigError, match="KeyError: 'odd'"):
@@ -29,21 +34,21 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_replacement_already_has_the_limits_of_the_instance(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    def spawn(*_: object) -> AsyncMock:
+    def spawn(**_: object) -> AsyncMock:
         retired = asyncio.Event()
         ended = asyncio.create_task(retired.wait())
         return AsyncMock(attempts={}, retired=retired, ended=ended, confine=Mock(), retire=lambda *_: retired.set())
 
     monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
     monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
-    owner = supervisor.Supervisor(Mock(), Mock(), Mock(), lambda: None, Mock())
+    owner = make_supervisor()
     await owner.load()
     owner.start({"default": 0})
-    owner.confine(1, 2)
+    owner.confine(ProcessLimits(1, 2))
     await asyncio.sleep(1)
     (old,) = await owner.serving()
     old.retire()
     new: Any = await owner.pick("default")
     assert new is not old
-    new.confine.assert_called_with(1, 2)
+    new.confine.assert_called_with(ProcessLimits(1, 2))
     await owner.close()

@@ -1,0 +1,85 @@
+"""Watch one handler process for leaked memory and a blocked event loop.
+
+Invariant: a process is killed only if it cannot end its attempts by itself. Otherwise it is retired, which lets them
+finish.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+
+import psutil
+
+MONITOR_INTERVAL_S = 0.5
+BLOCKED_S_MAX = 10.0
+"""A process is retired after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
+does not count, because on a busy machine a new process would be no faster."""
+STOPPED_S_MAX = 2.0
+"""A process is killed after a signal has stopped it for this long."""
+RETIRE_MEMORY_SHARE = 0.75
+"""Retire a process once it has used this share of the room between its initial size and the limit."""
+
+
+class ProcessMonitor:
+    """Call `check` every MONITOR_INTERVAL_S while the process has work. All methods raise psutil.Error once it is gone.
+
+    `ping` makes a round trip through its event loop. `retire` and `kill` take the reason.
+    """
+
+    def __init__(
+        self,
+        process_id: int,
+        *,
+        bytes_max: int,
+        ping: Callable[[], asyncio.Future[None]],
+        retire: Callable[[str], None],
+        kill: Callable[[str], None],
+    ) -> None:
+        self.blocked_s = 0.0
+        """For how long the last ping has been unanswered, as far as the process is to blame."""
+        self._process = psutil.Process(process_id)
+        self._bytes_max = bytes_max
+        self._send_ping = ping
+        self._retire = retire
+        self._kill = kill
+        self._initial_bytes = 0
+        self._ping: asyncio.Future[None] | None = None
+        self._cpu_s = 0.0
+        """The process's CPU time at the last check."""
+
+    def check(self) -> None:
+        """Measure the process, and retire or kill it if necessary."""
+        used_bytes = self._process.memory_info().rss
+        self._initial_bytes = self._initial_bytes or used_bytes
+        room_bytes = self._bytes_max - self._initial_bytes
+        if used_bytes > self._bytes_max:
+            self._kill(f"it used {used_bytes} bytes, over worker.handler_memory_bytes_max = {self._bytes_max}")
+        elif used_bytes - self._initial_bytes > RETIRE_MEMORY_SHARE * room_bytes:
+            self._retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")
+        elif self._ping is None or self._ping.done():
+            self._ping = self._send_ping()
+            self.blocked_s = 0.0
+            self._cpu_s = self._read_cpu_s()
+        else:
+            self._on_unanswered_ping()
+
+    def _on_unanswered_ping(self) -> None:
+        status = self._process.status()
+        cpu_s = self._read_cpu_s()
+        # Windows reports every live process as running, so there the status says nothing.
+        is_runnable = os.name == "posix" and status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+        if is_runnable:  # It may have waited for the machine, so count only what it has computed.
+            self.blocked_s += min(cpu_s - self._cpu_s, MONITOR_INTERVAL_S)
+        else:
+            self.blocked_s += MONITOR_INTERVAL_S
+        self._cpu_s = cpu_s
+        if status == psutil.STATUS_STOPPED and self.blocked_s >= STOPPED_S_MAX:
+            self._kill(f"it has been stopped by a signal for {self.blocked_s:g} s")
+        elif self.blocked_s >= BLOCKED_S_MAX:
+            self._retire(f"its event loop has been blocked for {self.blocked_s:.0f} s")
+
+    def _read_cpu_s(self) -> float:
+        times = self._process.cpu_times()
+        return times.user + times.system

@@ -1,0 +1,150 @@
+"""Keep an instance and its app's definitions in the masters' catalog.
+
+Invariant: one registration is sent at a time, and it never has the definitions of code that a reload has replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+
+from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterAppRequest
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.client import AsyncClusterClient
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
+from worker_agent.tasks.executor.health import AppChecks
+from worker_agent.tasks.executor.process import LoadedApp
+
+RESTORE_RETRY_S = 5.0
+
+_log = logging.getLogger(__name__)
+
+
+class Registration:
+    """Set `request`, call `register`, and then run `follow_catalog`.
+
+    `on_entry` is called with this instance's entry in the catalog, whenever that may have changed.
+    """
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        cluster: AsyncClusterClient,
+        *,
+        constraints: WorkerConstraints | None,
+        on_entry: Callable[[AppInstance], None],
+    ) -> None:
+        self.request = RegisterAppRequest()
+        """The instance, and all definitions of the code that it serves."""
+        self.problem = "the app is not registered yet"
+        """Empty once it is registered."""
+        self.is_stopping = False
+        """Set it when the instance begins to stop, so that it does not restore definitions that it will not serve."""
+        self._settings = settings
+        self._cluster = cluster
+        self._catalog = cluster.task_router.catalog
+        self._constraints = constraints
+        self._on_entry = on_entry
+        self._sent = RegisterAppRequest()
+        """The part of `request` that was last sent. A constrained instance may define only its own pools' tasks."""
+        self._sending = asyncio.Lock()
+
+    def request_for(self, app: LoadedApp) -> RegisterAppRequest:
+        """Return the registration of an app, with slots for the pools that this instance serves. Raises ConfigError."""
+        unknown = set(self._settings.pools) - app.pools.keys()
+        if unknown:
+            raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(app.pools)}"])
+        served = self._settings.pools or app.pools
+        request = app.definitions
+        request.instance.CopyFrom(self.request.instance)
+        request.instance.slots.clear()
+        request.instance.slots.update({name: app.pools[name].slots for name in served})
+        return request
+
+    async def register(self, checks: AppChecks | None = None) -> None:
+        """Send `request` until the catalog shows this incarnation.
+
+        With `checks`, an app that fails them does not replace the definitions of a pool that has healthy instances.
+        """
+        backoff = Backoff(0.05, 2.0)
+        ours = self.request.instance
+        while True:
+            try:
+                await self._send(checks)
+                catalog = await self._catalog.refresh()
+                entry = catalog.instances.get(ours.id)
+                if entry is not None and entry.incarnation == ours.incarnation:
+                    break
+            except CoordinatorError as error:
+                problem = f"cannot register app {ours.app}: {error}"
+                if problem != self.problem:
+                    self.problem = problem
+                    _log.warning("%s; retrying", problem)
+            await asyncio.sleep(backoff.next_s())
+        self._on_entry(entry)
+        self.problem = ""
+        _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
+
+    async def _send(self, checks: AppChecks | None) -> None:
+        catalog = await self._catalog.get()
+        async with self._sending:
+            self._sent = own_part(self.request, self._constraints, catalog.tasks)
+            if checks:
+                pools = changed_pools(self.request, self._constraints, catalog)
+                if pools:
+                    self._sent.unless_healthy_pools[:] = [] if await checks.have_passed() else pools
+            await self._cluster.internal.register_app(self._sent)
+
+    async def announce_reload(self, request: RegisterAppRequest) -> None:
+        """Register new code. Assign it to `request` before the next `await`. Raises CoordinatorError."""
+        if request == self.request:
+            return
+        part = own_part(request, self._constraints, self._catalog.current.tasks)
+        async with self._sending:
+            await self._cluster.internal.register_app(part)
+            self._sent = part
+            # This worker's owners check arguments against its catalog, so fetch it before the switch. Keep the lock
+            # meanwhile, because the new catalog wakes `follow_catalog`, which would register the old code.
+            catalog = await self._catalog.get(lambda _: False)
+        if not all(pool in catalog.pools for pool in request.instance.slots):
+            raise CoordinatorError("cannot fetch the catalog from the masters")
+
+    async def follow_catalog(self) -> None:
+        """Pass on changes of this instance's entry, and register again whatever the catalog has lost."""
+        while True:
+            catalog = self._catalog.current
+            entry = catalog.instances.get(self._settings.id)
+            # It has no entry if the masters removed this worker while it was away.
+            if entry is None or self._has_new_pipeline():
+                await self.register()
+            else:
+                self._on_entry(entry)
+            is_restored = await self._restore_definitions()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_restored else RESTORE_RETRY_S):
+                    await self._catalog.wait_for_change(catalog)
+
+    def _has_new_pipeline(self) -> bool:
+        """Return whether a pipeline can be registered now, because another pool has defined its missing stages."""
+        sent = len(self._sent.pipelines)
+        if sent >= len(self.request.pipelines):
+            return False
+        part = own_part(self.request, self._constraints, self._catalog.current.tasks)
+        return sent < len(part.pipelines)
+
+    async def _restore_definitions(self) -> bool:
+        """Register this app's definitions for names that another version has orphaned. Return False on failure."""
+        try:
+            async with self._sending:
+                request = None if self.is_stopping else restoration(self._sent, self._catalog.current)
+                if request:
+                    await self._cluster.internal.register_app(request)
+        except CoordinatorError as error:
+            _log.warning("cannot restore the definitions of app %s: %s; retrying", self._settings.app, error)
+            return False
+        return True

@@ -1,0 +1,88 @@
+"""Encode what a handler wants stored as the messages of dispatch.proto. Pure.
+
+Invariant: one request of the handler becomes one `AttemptWrite`, which the owner applies atomically.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+
+from msgspec.structs import asdict
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
+from coordinator.api.v1.state_pb2 import Item, Mutation
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.threads.model import attachment_key
+from worker_agent.runtime.requests import Append, Changes, JournalEntry, Submission
+from worker_agent.tasks.executor.user_state import add_logs
+
+
+def write_of_entries(entries: Iterable[JournalEntry], attempt: int) -> AttemptWrite:
+    """Return a write that stores journal entries, each in the place for its kind."""
+    write = AttemptWrite()
+    for entry in entries:
+        if entry.kind in ("output", "retraction"):
+            write.outputs.add(kind=entry.kind, key=entry.key, value=entry.value)
+        elif entry.kind == "event":
+            _add_thread_change(write, thread=entry.key, fields=json.loads(entry.value))
+        else:
+            step = task_pb2.JournalEntry(attempt=attempt, **asdict(entry))
+            write.steps.append(step.SerializeToString())
+    return write
+
+
+def _add_thread_change(write: AttemptWrite, thread: str, fields: dict[str, object]) -> None:
+    change = write.thread_changes.add(thread=thread, event=fields, deletes=not fields)
+    for attachment in change.event.attachments:
+        blob = parse_reference(attachment.reference)
+        if blob:  # A row that refers to the blob keeps it for as long as the thread exists.
+            write.appends.mutations.append(_mutation(attachment_key(thread, blob), str(blob)))
+
+
+def write_of_append(request: Append, attempt: int) -> AttemptWrite:
+    """Return the write for an `Append`. Its changes to the user's state apply at once, without a commit."""
+    write = write_of_entries(request.entries, attempt)
+    write.is_progress = request.is_progress
+    mutations = write.appends.mutations
+    for key, texts in request.logs.items():
+        mutations.add(key=key).log.values.extend(text.encode() for text in texts)
+    for key, value in request.values.items():
+        mutations.append(_mutation(key, value))
+    checkpoint = request.checkpoint
+    if checkpoint:  # The owner stores a resident's checkpoint only while that resident has the lease.
+        write.lease.task_id = checkpoint.task_id
+        write.lease.attempt = checkpoint.attempt
+        mutations.append(_mutation(checkpoint.key, checkpoint.root or None))
+    return write
+
+
+def add_commit(write: AttemptWrite, changes: Changes, read: Mapping[str, Item]) -> None:
+    """Make a write commit a handler's changes. Each key in `read` that it writes must still have that version."""
+    write.changes.SetInParent()  # Even without changes, this is a commit point.
+    if changes.writes or changes.logs:
+        mutations = []
+        for key, value in changes.writes.items():
+            mutation = _mutation(key, value)
+            if key in read:
+                mutation.expected_version = read[key].version
+            mutations.append(mutation)
+        write.changes.mutations.extend(add_logs(mutations, changes))
+    if changes.taken or changes.schedules or changes.children:
+        schedules = {name: bytes.fromhex(text or "") for name, text in changes.schedules.items()}
+        children = [child_request(each) for each in changes.children.values()]
+        write.changes.MergeFrom(TurnChanges(taken=changes.taken, schedules=schedules, children=children))
+
+
+def child_request(submission: Submission) -> ChildRequest:
+    """Return the request that submits a child, without the deadline that it may inherit."""
+    fields = dict(vars(submission))
+    del fields["shares_deadline"], fields["is_detached"]
+    return ChildRequest(submission=task_pb2.TaskSubmission(**fields), is_detached=submission.is_detached)
+
+
+def _mutation(key: str, value: str | None) -> Mutation:
+    if value is None:
+        return Mutation(key=key, delete=True)
+    return Mutation(key=key, put=value.encode())
