@@ -66,14 +66,16 @@ class ModelRefusal(ModelError, PermanentError):
 
 def describe_fault(message: str) -> str:
     """Return the part of an error that names the provider and its fault, or "". The rest may quote a prompt."""
-    return found[0] if (found := _FAULT.search(message[:600])) else ""
+    found = _FAULT.search(message[:DETAIL_CHARS_MAX])
+    return found[0] if found else ""
 
 
 def status_error(host: str, status: int, headers: Mapping[str, str], body: str, keys: Iterable[str]) -> ModelError:
     """Return the exception for an HTTP error."""
     with suppress(ValueError):
         body = str(json.loads(body))
-    detail, delay_s = _safe_detail(body, keys), requested_delay_s(headers, time.time())
+    detail = _safe_detail(body, keys)
+    delay_s = requested_delay_s(headers, time.time())
     if _has_no_credit(status, detail):
         reason = f"the model endpoint at {host} reports that the account has no credit left (HTTP {status}): {detail}"
         return _unanswered(reason, delay_s)
@@ -116,10 +118,17 @@ def cut_off_error(model: str) -> ModelError:
     )
 
 
+def refusal_json(refusal: ModelRefusal) -> bytes:
+    """Return a refusal of the metering wrapper as an error body or event, which the clients of all providers read."""
+    error = {"type": "invalid_request_error", "message": str(refusal)}
+    return json.dumps({"type": "error", "error": error}).encode()
+
+
 def transport_error(host: str, error: BaseException) -> ModelError:
     """Return the exception for an HTTP client's error. Its own message may quote a key, in a URL or a header."""
     chain = _causes(error)
-    names, root = [type(each).__name__ for each in chain], chain[-1]
+    names = [type(each).__name__ for each in chain]
+    root = chain[-1]
     if isinstance(root, ModelError):  # The error comes from the metering wrapper, which has classified it.
         return root
     if is_sent(error) and any("Timeout" in name for name in names):  # It is paid for, so it must not go on for an hour.
@@ -127,19 +136,26 @@ def transport_error(host: str, error: BaseException) -> ModelError:
     if isinstance(root, CoordinatorError) or _MISUSE.intersection(names):
         advice = "" if host else "; the base URL must begin with http:// or https://"
         return ModelError(f"the request to the model endpoint at {host} failed: {names[-1]}{advice}")
-    cause, advice = next((name for name in names if "Timeout" in name), names[-1]), "the base URL and the network"
-    if isinstance(root, ssl.SSLError):
-        cause = f"TLS: {getattr(root, 'verify_message', '') or getattr(root, 'reason', '') or root.strerror or cause}"
-        advice = "its certificate, this machine's clock and SSL_CERT_FILE"
-    elif isinstance(root, socket.gaierror):
-        cause, advice = f"DNS: {root.strerror}", "the host's name and this machine's resolver"
-    elif isinstance(root, OSError) and root.errno in errno.errorcode:
-        cause, advice = os.strerror(root.errno or 0), "the base URL and that the server runs"
-    elif is_sent(error) and len(chain) > 1:
-        cause = f"the connection broke off, {cause}"
-    outage = ModelOutage(f"the model endpoint at {host} is unreachable: {cause}; check {advice}")
+    outage = ModelOutage(f"the model endpoint at {host} is unreachable: {_explain_connection(chain)}")
     outage.is_unanswered = not is_sent(error)
     return outage
+
+
+def _explain_connection(chain: list[BaseException]) -> str:
+    """Return why a connection has failed, and what to check. `chain` is a result of `_causes`."""
+    root = chain[-1]
+    names = [type(each).__name__ for each in chain]
+    class_name = next((name for name in names if "Timeout" in name), names[-1])
+    if isinstance(root, ssl.SSLError):
+        reason = getattr(root, "verify_message", "") or getattr(root, "reason", "") or root.strerror or class_name
+        return f"TLS: {reason}; check its certificate, this machine's clock and SSL_CERT_FILE"
+    if isinstance(root, socket.gaierror):
+        return f"DNS: {root.strerror}; check the host's name and this machine's resolver"
+    if isinstance(root, OSError) and root.errno in errno.errorcode:
+        return f"{os.strerror(root.errno or 0)}; check the base URL and that the server runs"
+    if is_sent(chain[0]) and len(chain) > 1:
+        return f"the connection broke off, {class_name}; check the base URL and the network"
+    return f"{class_name}; check the base URL and the network"
 
 
 def is_sent(error: BaseException) -> bool:
@@ -151,8 +167,10 @@ def _causes(error: BaseException) -> list[BaseException]:
     """Return an error and those that it wraps. httpcore and requests keep them as arguments."""
     chain = [error]
     while True:
-        inner = [chain[-1].__cause__, *getattr(chain[-1], "exceptions", ()), *chain[-1].args]
-        if not (inner := [each for each in inner if isinstance(each, Exception) and each not in chain]):
+        outer = chain[-1]
+        candidates = [outer.__cause__, *getattr(outer, "exceptions", ()), *outer.args]
+        inner = [each for each in candidates if isinstance(each, Exception) and each not in chain]
+        if not inner:
             return chain
         chain.append(inner[0])
 

@@ -14,7 +14,6 @@ charge.py holds the reservation, receiver.py reads the reply, and relay.py passe
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError
 from typing import Any
@@ -22,7 +21,14 @@ from typing import Any
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.errors import Throttled
 from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
-from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, is_sent, status_error, transport_error
+from worker_agent.runtime.llm.errors import (
+    ModelOutage,
+    ModelRefusal,
+    is_sent,
+    refusal_json,
+    status_error,
+    transport_error,
+)
 from worker_agent.runtime.llm.libraries import connection_error, make_response
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.llm.receiver import Receiver
@@ -220,7 +226,7 @@ class Exchange:
         if failure is None or receiver.reading.error:  # The caller can read the provider's own error.
             return response
         if isinstance(failure, ModelRefusal):
-            return _refusal_response(self._http, failure)
+            return make_response(self._http, status=400, content_type="application/json", body=refusal_json(failure))
         raise connection_error(self._http, failure)
 
     def _fail(self, error: BaseException) -> None:
@@ -229,13 +235,6 @@ class Exchange:
             self._charge.end(transport_error(self._receiver.host, error))
         else:
             self._charge.leave(is_cancelled=True)
-
-
-def _refusal_response(request: Any, refusal: ModelRefusal) -> Any:
-    """Return an error that the clients of all providers can read."""
-    error = {"type": "invalid_request_error", "code": "tool_call_cut_off", "message": str(refusal)}
-    body = json.dumps({"type": "error", "error": error}).encode()
-    return make_response(request, status=400, content_type="application/json", body=body)
 
 
 def _raise_unless_providers(failure: Failure) -> None:

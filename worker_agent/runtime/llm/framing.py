@@ -25,15 +25,16 @@ class Framing:
         if self.is_binary:
             return list(self._messages())
         *lines, self._rest = self._rest.replace(b"\r", b"\n").split(b"\n")
-        return [line[5:].strip() for line in lines if line.startswith(b"data:")]
+        return [line.removeprefix(b"data:").strip() for line in lines if line.startswith(b"data:")]
 
     def _messages(self) -> Iterator[bytes]:
         while len(self._rest) >= _PRELUDE.size:
             total, headers = _PRELUDE.unpack_from(self._rest)
             if not 0 < total <= len(self._rest):
                 return
-            payload, self._rest = self._rest[_PRELUDE.size + headers : total - _CHECKSUM_BYTES], self._rest[total:]
+            payload = self._rest[_PRELUDE.size + headers : total - _CHECKSUM_BYTES]
+            self._rest = self._rest[total:]
             try:
                 yield base64.b64decode(json.loads(payload)["bytes"])
-            except (LookupError, TypeError, ValueError):
+            except (LookupError, TypeError, ValueError):  # Bedrock's own exceptions are not wrapped.
                 yield json.dumps({"error": payload.decode(errors="replace")}).encode()

@@ -35,7 +35,8 @@ _open: set[OpenRequest] = set()
 @contextmanager
 def watch_request(host: str) -> Iterator[OpenRequest]:
     """Record how the request in the block ends. Rate limits are measured by the dispatcher."""
-    _open.add(request := OpenRequest(current_pool.get(), time.monotonic()))
+    request = OpenRequest(current_pool.get(), time.monotonic())
+    _open.add(request)
     for rate in ("gpt_replies_per_min", "gpt_errors_per_min", "gpt_throttled_per_min"):
         record(rate, 0)  # Otherwise a rule would see no data instead of zero.
     note("gpt_calls_unanswered", f"the model endpoint at {host} does not answer")
@@ -44,7 +45,8 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
     except ModelRefusal:  # The request is at fault, not the provider.
         raise
     except ModelError as error:
-        if not error.is_rate_limit and (fault := describe_fault(str(error))):
+        fault = describe_fault(str(error))
+        if fault and not error.is_rate_limit:
             record("gpt_failure_percent", 100)
             note("gpt_failure_percent", fault)
         raise

@@ -36,23 +36,27 @@ def meter_clients() -> None:
 
 
 def _patch_httpx(library: Any) -> None:
-    send, send_blocking = library.AsyncClient.send, library.Client.send
+    send = library.AsyncClient.send
+    send_blocking = library.Client.send
 
     @wraps(send)
     async def metered(self: Any, request: Any, **options: Any) -> Any:
-        if not (exchange := _exchange(request)):
+        exchange = _exchange(request)
+        if not exchange:
             return await send(self, request, **options)
         with already_metered():  # A transport may pass it to another client.
             return await exchange.send(partial(send, self, request, **options))
 
     @wraps(send_blocking)
     def metered_blocking(self: Any, request: Any, **options: Any) -> Any:
-        if not (exchange := _exchange(request)):
+        exchange = _exchange(request)
+        if not exchange:
             return send_blocking(self, request, **options)
         with already_metered():
             return exchange.send_blocking(partial(send_blocking, self, request, **options))
 
-    library.AsyncClient.send, library.Client.send = metered, metered_blocking
+    library.AsyncClient.send = metered
+    library.Client.send = metered_blocking
 
 
 def _patch_requests(module: Any) -> None:
@@ -63,9 +67,29 @@ def _patch_requests(module: Any) -> None:
         exchange = _exchange(requests_adapter.Request(request))
         call = partial(send, self, request, *arguments, **options)
         with already_metered():  # It goes on to http.client.
-            return exchange.send_blocking(lambda: requests_adapter.Response(call())).original if exchange else call()
+            if not exchange:
+                return call()
+            return exchange.send_blocking(lambda: requests_adapter.Response(call())).original
 
     module.HTTPAdapter.send = metered
+
+
+def _patch_google_genai(module: Any) -> None:
+    """Make Google's async client use httpx, unless the app has configured its transport.
+
+    It prefers aiohttp if that is installed, which it is on every worker, and calls through aiohttp are not metered.
+    """
+    prefers_aiohttp = getattr(module.BaseApiClient, "_use_aiohttp", None)
+    if prefers_aiohttp is None:  # The method is private. Without it, the calls are counted as unattributed.
+        return
+
+    def uses_aiohttp(self: Any) -> bool:
+        options = self._http_options
+        is_configured = getattr(options, "aiohttp_client", None) or options.async_client_args
+        has_no_httpx = self._async_httpx_client is None  # So it is with a client certificate.
+        return bool((is_configured or has_no_httpx) and prefers_aiohttp(self))
+
+    module.BaseApiClient._use_aiohttp = uses_aiohttp
 
 
 def _patch_aiohttp(module: Any) -> None:
@@ -94,6 +118,7 @@ def _patch_http_client(module: Any) -> None:
 
 _PATCHES: dict[str, Callable[[Any], None]] = {
     "aiohttp.client_reqrep": _patch_aiohttp,
+    "google.genai._api_client": _patch_google_genai,
     "http.client": _patch_http_client,
     "httpx": _patch_httpx,
     "httpx2": _patch_httpx,
@@ -106,21 +131,26 @@ def _exchange(request: Any) -> Exchange | None:
     url = request.url
     if not _may_be_call(request.method, url.host, url.port):
         return None
-    if not (call := meterable(request)):
+    call = meterable(request)
+    if not call:
         _check_api(billed_api(url.host, url.path, request.headers.get("user-agent", "")), "httpx or requests")
         return None
-    if not (meter := current_owner.get().meter):
+    meter = current_owner.get().meter
+    if not meter:
         _count_unattributed("a model call was made outside a running task")
         return None
-    (api, body), endpoint = call, meter.resources.get(ModelEndpoint)
-    address, size = f"{url.scheme}://{url.netloc.decode()}{url.path}", int(request.headers.get("content-length", 0))
+    api, body = call
+    endpoint = meter.resources.get(ModelEndpoint)
+    address = f"{url.scheme}://{url.netloc.decode()}{url.path}"
+    size = int(request.headers.get("content-length", 0))
     limit = endpoint.settings.reply_tokens_max or PLAIN_TOKENS  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)
     return Exchange(meter, request, described, endpoint.account_of(request))
 
 
 def _may_be_call(method: str, host: str, port: int | None) -> bool:
-    return method == "POST" and not is_metered.get() and not (port in proxy_ports and host == "127.0.0.1")
+    is_for_proxy = port in proxy_ports and host == "127.0.0.1"
+    return method == "POST" and not is_metered.get() and not is_for_proxy
 
 
 def _check_api(api: str, transport: str) -> None:

@@ -24,7 +24,7 @@ from worker_agent.runtime.blocking import BlockingView
 from worker_agent.runtime.llm import proxy_rules
 from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.errors import ModelOutage
+from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.intercept import proxy_ports
@@ -283,7 +283,10 @@ async def _relay(upstream: Any, request: web.BaseRequest, response: web.StreamRe
                 await response.write(b"".join(each + b"\n" for each in lines if not (hides_usage and _is_usage(each))))
         with suppress(ConnectionError):
             await response.write(rest)
-    except Exception:
+    except Exception as error:
+        if isinstance(error, ModelRefusal):  # Without the reason, the program would retry and pay again.
+            with suppress(ConnectionError):
+                await response.write(b"\nevent: error\ndata: " + refusal_json(error) + b"\n\n")
         if request.transport:  # A proper end would make the reply look complete.
             request.transport.close()
 

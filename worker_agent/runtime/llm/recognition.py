@@ -39,12 +39,15 @@ def meterable(request: Any) -> tuple[str, dict[str, Any]] | None:
     """Return the key in OPERATIONS and the fields of a POST request, if the meter can read it."""
     path = request.url.path
     found = _METERED.search(path) or _BEDROCK.search(path) or _GOOGLE.search(path)
-    if not found or (body := _fields(request)) is None:
+    body = _fields(request) if found else None
+    if not found or body is None:
         return None
-    api, named = found["api"], {"model": found["model"]} if found["model"] else {}
+    api = found["api"]
+    named: dict[str, Any] = {"model": found["model"]} if found["model"] else {}  # What the path says.
     if api in OPERATIONS:
         is_sdk = "x-stainless-lang" in request.headers  # The generator of both clients, and of many others.
-        return (api, named | body) if named or "model" in body or (is_sdk and api != "messages") else None
+        is_model_call = named or "model" in body or (is_sdk and api != "messages")
+        return (api, named | body) if is_model_call else None
     named["stream"] = "stream" in api
     if "anthropic_version" in body:
         return "messages", body | named
@@ -66,7 +69,12 @@ def billed_api(host: str, path: str, user_agent: str = "") -> str:
 def keys_of(request: Any) -> frozenset[str]:
     """Return the credentials of an HTTP request. Of an AWS signature, that is the id of its access key."""
     values = [request.url.params.get("key"), *map(request.headers.get, _KEY_HEADERS)]
-    return frozenset(aws[1] if (aws := _AWS_KEY.search(each)) else each.split(" ")[-1] for each in values if each)
+    return frozenset(_key_in(value) for value in values if value)
+
+
+def _key_in(header: str) -> str:
+    aws = _AWS_KEY.search(header)
+    return aws[1] if aws else header.split(" ")[-1]  # After a scheme such as "Bearer".
 
 
 def environment_keys() -> set[str]:
@@ -80,9 +88,12 @@ def _is_provider(host: str, user_agent: str) -> bool:
 
 def _fields(request: Any) -> dict[str, Any] | None:
     """Return the fields of a JSON body or a form, without files."""
-    if (parts := getattr(request.stream, "fields", None)) is not None:
+    parts = getattr(request.stream, "fields", None)
+    if parts is not None:
         fields = {part.name: part.value for part in parts if isinstance(getattr(part, "value", None), str)}
-        return fields | ({"n": int(fields["n"])} if fields.get("n", "").isdecimal() else {}) | {"stream": None}
+        if fields.get("n", "").isdecimal():
+            fields["n"] = int(fields["n"])
+        return fields | {"stream": None}  # A form's values are text, and "false" would count as true.
     try:
         body = json.loads(request.content)
     except (ValueError, RuntimeError):  # The second is for a body that is a stream.

@@ -72,6 +72,19 @@ async def test_a_program_sees_a_broken_connection(tasks: Tasks, provider: Provid
         await tasks.call(handler)
 
 
+async def test_a_program_is_told_that_a_tool_call_was_cut_off(tasks: Tasks, provider: Provider) -> None:
+    async def handler() -> None:
+        async with (
+            current_context().llm.proxy() as proxy,
+            openai.AsyncOpenAI(base_url=proxy.base_url, api_key=proxy.api_key) as client,
+        ):
+            with pytest.raises(openai.APIError, match="cut off in a tool call"):
+                [each async for each in await client.chat.completions.create(**CHAT)]
+
+    provider.script.append(events({"tool_calls": [HALF_CALL]}, finish_reason="length"))
+    await tasks.call(handler)
+
+
 @pytest.mark.parametrize("is_stream", [False, True])
 async def test_a_cut_off_tool_call_is_paid_for_once_and_fails_the_task(
     tasks: Tasks, provider: Provider, is_stream: bool

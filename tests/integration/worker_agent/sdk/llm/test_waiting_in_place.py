@@ -82,6 +82,13 @@ def on_another_loop() -> str:
     return asyncio.run(streaming())
 
 
+async def with_google() -> Any:
+    from google import genai
+
+    async with genai.Client().aio as client:
+        return (await client.models.generate_content(model="gemini-2.5-flash", contents="hi")).text
+
+
 async def with_ctx() -> str:
     return (await current_context().llm.chat("hi", model="gpt-4o")).text
 
@@ -93,7 +100,18 @@ async def through_the_proxy() -> Any:
             return (await reply.json())["choices"][0]["message"]["content"]
 
 
-@pytest.mark.parametrize("ask", [streaming, blocking, with_requests, on_another_loop, with_ctx, through_the_proxy])
+@pytest.mark.parametrize(
+    "ask",
+    [
+        streaming,
+        blocking,
+        with_requests,
+        on_another_loop,
+        with_ctx,
+        through_the_proxy,
+        pytest.param(with_google, marks=pytest.mark.full),
+    ],
+)
 async def test_the_call_is_sent_again_and_charged_once(agent: Agent, ask: Callable[[], Any]) -> None:
     agent.model.script += [HttpError(502), HttpError(429, retry_after_s=20), HttpError(503)]
     assert (await agent.run(ask), agent.refunds) == ("Done.", 1)
