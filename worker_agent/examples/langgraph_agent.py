@@ -17,6 +17,7 @@ from langgraph.types import interrupt
 
 from coordinator.common.model.escaping import escape
 from worker_agent import App, Context
+from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.integrations.langgraph import durable
 
 
@@ -28,7 +29,7 @@ def refund(order: int) -> str:
 
 async def think(state: MessagesState) -> dict[str, Any]:
     """Ask the model what to do next."""
-    model = ChatOpenAI(model="gpt-4o-mini", stream_usage=True).bind_tools([refund])
+    model = ChatOpenAI(model=OPENAI_MODEL, use_responses_api=True).bind_tools([refund])
     return {"messages": [await model.ainvoke(state["messages"])]}
 
 

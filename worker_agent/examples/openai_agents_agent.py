@@ -8,6 +8,7 @@ python -m worker_agent.examples.ask ann "Please refund order 7."
 from agents import Agent, function_tool
 
 from worker_agent import App, Context
+from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.integrations.openai_agents import StateSession, run
 
 
@@ -26,7 +27,7 @@ def refund(order: int) -> str:
 app = App()
 agent = Agent(
     name="support",
-    model="gpt-5.5",
+    model=OPENAI_MODEL,
     instructions="You help the customers of a shop. Answer briefly.",
     tools=[order_total, refund],
 )

@@ -8,11 +8,12 @@ python -m worker_agent.examples.ask ann "Please refund order 7."
 from pydantic_ai import Agent
 
 from worker_agent import App, Context
+from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
 
 app = App()
 agent = Agent(
-    "openai:gpt-5.5",
+    f"openai:{OPENAI_MODEL}",
     name="support",
     instructions="You help the customers of a shop. Answer briefly.",
     capabilities=[Durability(event_stream_handler=emit_text)],

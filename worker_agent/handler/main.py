@@ -26,6 +26,7 @@ if __name__ == "__main__":
     gc.disable()  # Until `main`. The imports leave little garbage, and looking for it takes a quarter of the start.
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import (
@@ -74,6 +75,7 @@ from worker_agent.handler.webhooks import serve_webhook
 from worker_agent.runtime import metrics
 from worker_agent.runtime.channel import ENDPOINT_VARIABLE, RuntimeChannel
 from worker_agent.runtime.llm import health
+from worker_agent.runtime.llm.chat.loading import import_clients
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
@@ -149,6 +151,7 @@ class _Service:
                 return command.respond(self._code.snapshot())
             case Start():
                 await self._start()
+                await self._runner.preload_models()  # After the hooks, which may set a key.
                 self._data_files.is_starting = False
                 return command.respond(None)
             case Cancel(number):
@@ -329,7 +332,9 @@ def _receive_code(connection: socket.socket) -> bytes:
 
 def _stand_by(target: str, code: PinnedCode, connection: socket.socket) -> None:
     """Import the libraries, and wait for a reload. Raises ConfigError if that needs a new process."""
-    preload, content = Preload(target.partition(":")[0], code.is_library), _receive_code(connection)
+    preload = Preload(target.partition(":")[0], code.is_library)
+    import_clients(LlmSettings())  # Those that the environment configures. The settings come only with the app.
+    content = _receive_code(connection)
     if code.files or not preload.is_current():
         raise ConfigError([SPARE_OUTDATED])
     if content:

@@ -22,6 +22,7 @@ from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
+from worker_agent.runtime.llm.chat.loading import preload
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.metering import cutoffs
 from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
@@ -84,6 +85,10 @@ class Runner:
             await self._invoke_for_nobody(hook)
         if self._app.launches_browser:
             await self._resources.get(BrowserPool).start()
+
+    async def preload_models(self) -> None:
+        """Load the clients of the configured model providers, so that no turn waits for them."""
+        await preload(self._resources)
 
     async def close(self) -> None:
         """Run all shutdown hooks, even if one fails, and then close the resources."""

@@ -87,7 +87,8 @@ class _Reply(ToolCallTracker):
 class Durability(durable.BaseDurabilityCapability[Deps]):
     """Makes an agent's model requests and tool calls steps of the running task. Outside a task it does nothing.
 
-        agent = Agent("openai:gpt-5.5", name="assistant", capabilities=[Durability(event_stream_handler=emit_text)])
+        durability = Durability(event_stream_handler=emit_text)
+        agent = Agent("openai:gpt-6.1-terra", name="assistant", capabilities=[durability])
 
     Args:
         approve: Decides on each tool call that needs an approval. With None, the run returns them as usual.

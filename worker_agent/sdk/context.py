@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from worker_agent.sdk.browser import BlockingBrowser, Browser
     from worker_agent.sdk.cache import BlockingCache, Cache
     from worker_agent.sdk.llm import BlockingLlm, Llm
-    from worker_agent.sdk.threads import BlockingThread, BlockingThreads, Thread, Threads, UserApprovals
+    from worker_agent.sdk.threads import BlockingThread, BlockingThreads, OpenToolCalls, Thread, Threads, UserApprovals
     from worker_agent.sdk.workspace import BlockingWorkspace, Workspace
 
 P = ParamSpec("P")
@@ -161,6 +161,8 @@ class Context(_TaskInfo):
         self._inbox = inbox
         self._message: object = None
         """The argument `message` of a turn."""
+        self._open_calls: OpenToolCalls | None = None
+        """None until the handler uses `llm`."""
         self._is_serial_in_thread = False
         self._loop = asyncio.get_running_loop()
 
@@ -259,10 +261,11 @@ class Context(_TaskInfo):
     @cached_property
     def llm(self) -> Llm:
         """The language model."""
-        from worker_agent.runtime.llm.endpoint import ModelEndpoint
         from worker_agent.sdk.llm import Llm
+        from worker_agent.sdk.threads import OpenToolCalls
 
-        return Llm(self, self._replay, self._meter, self._resources.get(ModelEndpoint), self._message)
+        self._open_calls = OpenToolCalls(self._replay)
+        return Llm(self, replay=self._replay, meter=self._meter, message=self._message, open_calls=self._open_calls)
 
     @overload
     async def step(
@@ -305,8 +308,14 @@ class Context(_TaskInfo):
                 )
             return value
 
+        open_calls = self._open_calls
+        events = open_calls.events_for if open_calls else None
         async with self._inbox.step(identity.role == "effect") as run:
-            return await self._replay.step(identity, call, ResultType.of(function), may_change_files=True)
+            result_type = ResultType.of(function)
+            result = await self._replay.step(identity, call, result_type, may_change_files=True, events=events)
+        if open_calls:
+            open_calls.close(result)
+        return result
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:
         """Take the user's queued tasks of this name into this turn, oldest first. Their callers get its outcome.

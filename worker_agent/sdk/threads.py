@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import builtins
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from coordinator.api import records
@@ -102,6 +102,47 @@ async def write_entries(replay: Replay, name: str, place: object, entries: Seque
 
     identity = CallIdentity(name, digest([name, place]), role="bookkeeping")
     await replay.step(identity, nothing, ResultType(), events=lambda _: entries)
+
+
+class OpenToolCalls:
+    """The calls that `ctx.llm` has put into the transcript, and that have no result there yet.
+
+    A result is stored in the same write as the step that returns its message. So if the user stops the turn between two
+    tools, the next turn knows what the first has done. Any other result is stored before the next model call.
+    """
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self.ids: set[str] = set()
+
+    def add(self, call_ids: Iterable[str]) -> None:
+        """Note the calls of a reply."""
+        self.ids.update(call_ids)
+
+    def events_for(self, value: object) -> list[JournalEntry]:
+        """Return the events to store with a step's result."""
+        return [result_entry(call_id, content) for call_id, content in self._results_in(value).items()]
+
+    def close(self, value: object) -> None:
+        """Note that a step has returned a result, whether it ran or was replayed."""
+        self.ids -= self._results_in(value).keys()
+
+    async def store_results(self, messages: Sequence[object]) -> None:
+        """Store the results that a conversation has for the open calls."""
+        results = self._results_in(messages)
+        if results:
+            entries = self.events_for(messages)
+            self.close(messages)
+            await write_entries(self._replay, "show tool results", list(results), entries)
+
+    def _results_in(self, value: object) -> dict[str, object]:
+        """Return the contents of a message or a list of messages, by the id of the open call that each answers."""
+        results: dict[str, object] = {}
+        for message in value if isinstance(value, list) else [value]:
+            match message:
+                case {"role": "tool", "tool_call_id": str(call_id), "content": content} if call_id in self.ids:
+                    results[call_id] = content
+        return results
 
 
 class Threads:
@@ -252,7 +293,8 @@ class Thread:
         said = [] if self._has_given_input else unasked_messages(events, self._invocation.thread_position)
         self._has_given_input = True
         files = [file for each in events if each.turn in own_turns for file in each.attachments]
-        return said, [await self.content_part(each) for each in files]
+        # A framework would pass a URL on to the provider. See runtime/llm/chat/references.py.
+        return said, [_name_part(each) if each.url else await self.content_part(each) for each in files]
 
     def _latest(self, limit: int) -> Callable[[ThreadPage], int]:
         """Choose the first position so that waiting messages do not count, and this turn's is included."""
@@ -300,10 +342,7 @@ class Thread:
             ]
         if event.attachments:
             has_content &= event.type == "user"  # Providers take no image from the assistant.
-            parts = [
-                await self.content_part(each) if has_content else {"type": "text", "text": _named(each)}
-                for each in event.attachments
-            ]
+            parts = [await self.content_part(each) if has_content else _name_part(each) for each in event.attachments]
             message["content"] = [{"type": "text", "text": event.text}, *parts] if event.text else parts
         return message
 
@@ -327,6 +366,10 @@ class Thread:
             if error.reason is not RefusalReason.NOT_FOUND:
                 raise
         return {"type": "text", "text": text}
+
+
+def _name_part(attachment: records.Attachment | Attachment) -> Mapping[str, Any]:
+    return {"type": "text", "text": _named(attachment)}
 
 
 def _named(attachment: records.Attachment | Attachment) -> str:

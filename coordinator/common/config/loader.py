@@ -215,3 +215,9 @@ def _syntax_problem(text: str, source: str, error: Exception) -> str:
     column = f", column {place[2]}" if place and place[2] else ""
     reason = message.replace(place[0], "") if place else message
     return f"{source}:{line}: is not valid TOML{column}: {reason[:1].lower()}{reason[1:]}"
+
+
+def config_without_cluster() -> ClusterConfig:
+    """Return the defaults, changed by variables such as CLUSTER__LLM__MODEL, for a command that needs no cluster."""
+    smallest = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
+    return parse(smallest, "environment", use_environment=True)

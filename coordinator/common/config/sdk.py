@@ -139,22 +139,29 @@ class PriceSettings:
 
 @dataclass(frozen=True, slots=True)
 class LlmSettings:
-    """The OpenAI-compatible endpoint of ctx.llm. Needs the llm extra."""
+    """The models of ctx.llm. Needs the llm extra.
 
+    Anthropic's key is in ANTHROPIC_API_KEY and Google's in GEMINI_API_KEY, on each worker.
+    """
+
+    model: Annotated[str, NO_NUL] = "gpt-6.1-terra"
+    """The model of calls that do not name one. Put "anthropic:" or "google:" before a model of theirs. Any other is at
+    `base_url`, with the Responses API at OpenAI and Chat Completions elsewhere. "openai:" and "openai-chat:" choose
+    between those."""
+    fallback: tuple[str, ...] = ()
+    """The models to try in turn when a call's own model fails or is rate-limited."""
     base_url: Annotated[str, API_URL] = field(default="", repr=False)
-    """For example "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
-    model: Annotated[str, NO_NUL] = "gpt-5.2"
-    """The model of calls that do not name one."""
+    """An OpenAI-compatible server, such as "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
     api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
-    """Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
+    """The key for `base_url`. Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
     api_key_file: Annotated[str, NO_NUL] = ""
-    """A file that holds the key instead, relative to this one. It is read for every call."""
-    effort: Annotated[str, NO_NUL] = "auto"
-    """How hard `model` thinks: "low", "high" and so on, or empty to send nothing. "auto" is "high" for OpenAI's
-    reasoning models, and nothing for others."""
+    """A file that holds that key instead, relative to this one. It is read for every call."""
+    effort: Literal["auto", "", "none", "minimal", "low", "medium", "high", "xhigh", "max"] = "auto"
+    """How hard `model` thinks; empty leaves that to its provider. "auto" is "high" for OpenAI's reasoning models, and
+    empty for others."""
     reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
-    """The max_tokens of calls that do not set it. It includes thinking, and is reserved from the quota. 0 is 32,768 for
-    OpenAI's reasoning models and calls with an effort, and 4,096 for others."""
+    """The max_tokens of calls that do not set it. It includes thinking. 0 is 32,768 for a model that thinks, and 4,096
+    for others."""
     timeout_s: Annotated[float, Range(0.01, DAY_S)] = 540.0
     """Longest wait for a reply, or for the next piece of a streamed one."""
     batch_size: Annotated[int, Range(1, 1_000)] = 16

@@ -26,7 +26,7 @@ STALLED_TOKENS = 11
 HI: Any = {"role": "user", "content": "hi"}
 PROGRAM = """
 import json, sys, urllib.request as http
-body = json.dumps({"model": "gpt-5.2", "messages": [{"role": "user", "content": "hi"}]}).encode()
+body = json.dumps({"model": "gpt-6.1-terra", "messages": [{"role": "user", "content": "hi"}]}).encode()
 request = http.Request(sys.argv[1] + "/chat/completions", body, {"Authorization": "Bearer " + sys.argv[2]})
 print(json.load(http.build_opener(http.ProxyHandler({})).open(request))["choices"][0]["message"]["content"])
 """
@@ -124,7 +124,7 @@ def events(*deltas: dict[str, Any], finish_reason: str = "stop") -> web.Response
     """Return a streamed chat reply. An empty `finish_reason` cuts it short."""
     chunks: list[object] = [{"choices": [{"delta": delta}]} for delta in deltas]
     if finish_reason:
-        chunks += [{"choices": [{"finish_reason": finish_reason}]}, {"choices": [], "usage": USAGE}]
+        chunks += [{"choices": [{"delta": {}, "finish_reason": finish_reason}]}, {"choices": [], "usage": USAGE}]
     lines = [*map(json.dumps, chunks), *(["[DONE]"] if finish_reason else [])]
     return web.Response(text="".join(f"data: {line}\n\n" for line in lines), content_type="text/event-stream")
 

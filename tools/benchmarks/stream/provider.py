@@ -19,7 +19,8 @@ def chunk(delta: dict[str, str], finish_reason: str | None = None, **fields: obj
 
 async def complete(request: web.Request) -> web.StreamResponse:
     """Stream the reply, one token in each event."""
-    count = (await request.json())["max_tokens"]
+    body = await request.json()
+    count = body.get("max_tokens") or body["max_completion_tokens"]
     usage = {"prompt_tokens": 10, "completion_tokens": count, "total_tokens": 10 + count}
     template = chunk({"content": "%s"})  # Encoded once, because the provider takes its CPU time from the cluster.
     response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})

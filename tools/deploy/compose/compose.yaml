@@ -49,6 +49,8 @@ x-agent: &agent
     <<: *environment
     WORKER_AGENT_APP: ${FLEET_APP:-worker_agent.examples.agent:app}
     CLUSTER__LLM__API_KEY: ${GPT52_API_KEY:-}
+    ANTHROPIC_API_KEY: ${ANTHROPIC_API_KEY:-}
+    GEMINI_API_KEY: ${GEMINI_API_KEY:-}
     CLUSTER__TASKS__SOURCES__REDIS__URL: redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0
     CLUSTER__TASKS__SOURCES__RABBITMQ__URL: amqp://fleet:${RABBITMQ_PASSWORD:?set it in .env}@rabbitmq:5672/
     CLUSTER__CACHE__REDIS_URL: redis://:${REDIS_PASSWORD}@redis:6379/1

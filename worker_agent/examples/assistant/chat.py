@@ -53,9 +53,15 @@ async def converse(ctx: Context, messages: list[dict[str, Any]]) -> str:
         messages.append(reply.message)
         for call in reply.tool_calls:
             result = await run_tool(ctx, offered, **call["function"])
-            messages.append({"role": "tool", "tool_call_id": call["id"], "content": result})
-            await ctx.commit()  # What a tool has done stays done if the user stops the turn.
+            # If the user stops the turn, what a tool has done stays done, and the thread has its result.
+            await ctx.commit()
+            messages.append(await ctx.step("tool result", tool_message, call["id"], result))
     raise UserFacingError(f"I stopped after {ROUNDS_MAX} rounds of tools. Tell me if I should go on.")
+
+
+async def tool_message(call_id: str, result: str) -> dict[str, Any]:
+    """Return a result as a message. A step that returns one stores it in the thread."""
+    return {"role": "tool", "tool_call_id": call_id, "content": result}
 
 
 @cache

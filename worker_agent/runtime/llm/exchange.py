@@ -19,6 +19,7 @@ from concurrent.futures import CancelledError
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
+from coordinator.common.model.usage import Usage
 from worker_agent.errors import Throttled
 from worker_agent.runtime.llm.charge import Charge, Failure, call_soon
 from worker_agent.runtime.llm.errors import (
@@ -48,7 +49,13 @@ class Exchange:
     """One request and its response. Call `send` or `send_blocking` once."""
 
     def __init__(
-        self, meter: Meter, http: Any, request: ModelRequest, account: KeyOwner, is_trusted: bool = True
+        self,
+        meter: Meter,
+        http: Any,
+        request: ModelRequest,
+        account: KeyOwner,
+        is_trusted: bool = True,
+        is_recorded: bool = True,
     ) -> None:
         """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less."""
         self._meter = meter
@@ -56,7 +63,7 @@ class Exchange:
         self._request = request
         self._account = account
         self._is_trusted = is_trusted
-        self._recording = Recording(meter.replay, http)
+        self._recording = Recording(meter.replay, http, is_enabled=is_recorded)
         is_signed = http.headers.get("authorization", "").startswith("AWS4-")
         self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed else WAIT_S_MAX)
         self.is_wanted: Callable[[], bool] = lambda: True
@@ -108,6 +115,10 @@ class Exchange:
     async def settlement(self) -> Failure:
         """Wait until the last try is charged, and return its failure, if any."""
         return await self._charge.settlement()
+
+    def usage(self) -> Usage:
+        """Return the tokens that the last try has used so far."""
+        return self._receiver.reading.usage()
 
     # Between two tries
 

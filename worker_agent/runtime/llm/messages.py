@@ -19,6 +19,8 @@ TOKEN_BYTES_CAUTIOUS = 3
 FRAMING_TOKENS = 4
 ATTACHMENT_TOKENS = 1_000
 """The cost of an image, a sound or a file has little to do with the length of its encoding."""
+PRIVATE_FIELD = "private_parts"
+"""The field of an assistant's message that holds `Reply.private_parts`."""
 
 
 @dataclass
@@ -27,53 +29,38 @@ class Reply:
 
     text: str = ""
     finish_reason: str = ""
-    """Usually "stop", "tool_calls", or "length" if the token limit cut it short."""
+    """One of "stop", "tool_calls", "content_filter", or "length" if the token limit cut the text short."""
     tool_calls: list[dict[str, Any]] = field(default_factory=list)
+    """Each is like `{"id": ..., "type": "function", "function": {"name": ..., "arguments": JSON_TEXT}}`."""
+    model: str = ""
+    """The model that has answered, as the call or `[llm]` names it. It may be a fallback."""
     prompt_tokens: int = 0
+    cached_tokens: int = 0
+    """The part of `prompt_tokens` that the provider read from its prompt cache."""
     completion_tokens: int = 0
     is_cached: bool = False
-    """If true, the token counts are those of the original call, and nothing was charged."""
+    """Whether it comes from `cache_ttl_s`. The token counts are then those of the original call, and nothing was
+    charged."""
     id: str = ""
     """The provider's id of the response."""
     reasoning: str = ""
     """The model's reasoning or its summary, if the provider shows it."""
-    reasoning_fields: dict[str, Any] = field(default_factory=dict)
-    """The fields of a chat message that hold reasoning, such as `reasoning_details`, as the provider sent them."""
     citations: list[dict[str, Any]] = field(default_factory=list)
-    """The annotations of the text, or else the provider's list of sources."""
-    output: list[dict[str, Any]] = field(default_factory=list)
-    """The items of a reply to `respond`. Append them to the next input."""
+    """The sources that the provider has attached to the text."""
+    private_parts: str = field(default="", repr=False)
+    """Opaque: the signatures and encrypted reasoning that the provider wants back with the results of the tools."""
     parsed: Any = None
     """An instance of the `response_format` class, unless the model has called tools."""
 
     @property
     def message(self) -> dict[str, Any]:
-        """The reply as a message to append to the conversation. Providers want tool calls back with their reasoning."""
-        return {"role": "assistant", "content": self.text} | (
-            {"tool_calls": self.tool_calls, **self.reasoning_fields} if self.tool_calls else {}
-        )
-
-
-def as_response_items(history: Sequence[Message]) -> list[Message]:
-    """Convert the result of `Thread.history` to input of the Responses API."""
-    items: list[Message] = []
-    for message in history:
-        if isinstance(content := message["content"], list):
-            content = [
-                {"type": "input_text", "text": each["text"]}
-                if "text" in each
-                else {"type": "input_image", "image_url": each["image_url"]["url"]}
-                for each in content
-            ]
-        if message["role"] == "tool":
-            items.append({"type": "function_call_output", "call_id": message["tool_call_id"], "output": content})
-        elif content:
-            items.append({"role": message["role"], "content": content})
-        items += [
-            {"type": "function_call", "call_id": each["id"], **each["function"]}
-            for each in message.get("tool_calls", ())
-        ]
-    return items
+        """The reply as a message. Append it to the conversation unchanged, or its private parts are left out."""
+        message: dict[str, Any] = {"role": "assistant", "content": self.text}
+        if self.tool_calls:
+            message["tool_calls"] = self.tool_calls
+        if self.private_parts:
+            message[PRIVATE_FIELD] = self.private_parts
+        return message
 
 
 def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
@@ -89,7 +76,8 @@ def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> i
         case {"type": kind, **rest} if kind in ATTACHMENT_TYPES and "role" not in rest:
             return ATTACHMENT_TOKENS
         case Mapping():
-            return FRAMING_TOKENS + estimate_tokens(list(value.values()), token_bytes)
+            shown = [item for name, item in value.items() if name != PRIVATE_FIELD]
+            return FRAMING_TOKENS + estimate_tokens(shown, token_bytes)
         case list() | tuple():
             return sum(estimate_tokens(item, token_bytes) for item in value)
     return math.ceil(len(str(value).encode(errors="replace")) / token_bytes)

@@ -22,12 +22,14 @@ from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView
 from worker_agent.runtime.llm import proxy_rules
+from worker_agent.runtime.llm.accounts import OPENAI
 from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.exchange import Exchange
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.intercept import proxy_ports
+from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.reading import MALFORMED
 from worker_agent.runtime.llm.relay import DRAIN_S
 from worker_agent.runtime.metering.attribution import already_metered
@@ -109,7 +111,8 @@ class Proxy:
 
     async def open(self) -> None:
         """Start listening. Raises ConfigError."""
-        await self._endpoint.prepare()
+        self._endpoint.accounts.get(OPENAI)
+        await self._endpoint.http()
         await asyncio.to_thread(import_module, "aiohttp.web")
         from aiohttp import web
 
@@ -207,12 +210,15 @@ class Proxy:
         from aiohttp import web
 
         endpoint = self._endpoint
+        account = endpoint.accounts.get(OPENAI)
+        # OpenAI's models refuse the old name of the limit, and some other servers ignore the new one.
+        limit_name = "max_completion_tokens" if endpoint.accounts.is_at_openai else "max_tokens"
         try:
             await in_thread(JsonBudget(REQUEST_ITEMS_MAX).spend_on_text, text := data.decode())
             asked = proxy_rules.check(api, json.loads(text), self.models, self._extra_fields)
             limit = reply_tokens(endpoint.settings, asked)
-            body = proxy_rules.complete(api, asked, endpoint.chat_limit_name, limit)
-            described = replace(describe(api, endpoint.url, body, limit), quota_wait_s=self.quota_wait_s)
+            body = proxy_rules.complete(api, asked, limit_name, limit)
+            described = replace(describe(api, account.url, body, limit), quota_wait_s=self.quota_wait_s)
             described = replace(described, output_tokens_reserved=described.output_tokens_max)
             content = json.dumps(body, allow_nan=False).encode()
         except OverBudget:
@@ -221,15 +227,16 @@ class Proxy:
             raise
         except (ValueError, RecursionError):
             raise CallRefused("the request is not valid JSON") from None
-        await endpoint.prepare()
-        outgoing, send = endpoint.raw_request(api, content)
+        http = await endpoint.http()
+        sent_headers = {"Authorization": f"Bearer {account.key}", "Content-Type": "application/json"}
+        outgoing = http.build_request("POST", f"{account.url}/{api}", content=content, headers=sent_headers)
 
         async def send_through_gate() -> Any:
             if self._programs and self._programs.gate:
                 await self._programs.gate()
-            return await send()
+            return await http.send(outgoing, stream=True)
 
-        exchange = Exchange(self._meter, outgoing, described, endpoint.account, is_trusted=False)
+        exchange = Exchange(self._meter, outgoing, described, KeyOwner(frozenset([account.key])), is_trusted=False)
         exchange.is_wanted = lambda: request.transport is not None  # The program may give up, and retry by itself.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._note_outage, exchange)

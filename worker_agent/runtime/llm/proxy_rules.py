@@ -77,13 +77,23 @@ def _check_item(item: dict[str, Any]) -> None:
                 _check_part(part)
 
 
+def find_reference(part: dict[str, Any]) -> str:
+    """Return the name of the field in which a part of a message has a file id or a URL other than data:, or ""."""
+    nested = [value for value in part.values() if isinstance(value, dict)]
+    for source in (part, *nested):
+        for name, value in source.items():
+            if value is None or isinstance(value, dict):
+                continue
+            is_address = name.lower().endswith(("url", "file_data"))
+            if name.lower() == "file_id" or (is_address and not str(value).startswith("data:")):
+                return str(name)
+    return ""
+
+
 def _check_part(part: dict[str, Any]) -> None:
     kind = part.get("type")
-    for source in (part, *(value for value in part.values() if isinstance(value, dict))):
-        for name, value in source.items():
-            is_address = name.lower().endswith(("url", "file_data")) and not isinstance(value, dict | None)
-            if (name.lower() == "file_id" and value is not None) or (is_address and str(value)[:5] != "data:"):
-                _refuse(f"a reference in {name!r:.80}", _INLINE)
+    if name := find_reference(part):
+        _refuse(f"a reference in {name!r:.80}", _INLINE)
     if kind not in (*_TEXT_PARTS, "image_url", "input_image", "input_audio", "file", "input_file"):
         _refuse(f"content of type {kind!r:.80}", _INLINE)
 

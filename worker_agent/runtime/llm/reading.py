@@ -189,13 +189,8 @@ class PartialReply:
                 self._add_block(block)
         else:
             reply.text += content
-        reply.citations += message.get("annotations") or []
         if isinstance(reasoning := message.get("reasoning_content") or message.get("reasoning"), str):
             reply.reasoning += reasoning
-        for name in _REASONING_FIELDS:
-            if value := message.get(name):
-                earlier = reply.reasoning_fields.get(name)
-                reply.reasoning_fields[name] = earlier + value if isinstance(earlier, str | list) else value
 
     def _add_block(self, block: dict[str, Any]) -> None:
         reply = self.reply
@@ -207,7 +202,6 @@ class PartialReply:
                 reply.tool_calls.append(_tool_call(call.get("id"), name, json.dumps(call.get("args"))))
             case {"text": str(text)} | {"refusal": str(text)}:
                 reply.text += text
-                reply.citations += block.get("annotations") or []
             case {"thinking": [*parts]}:
                 reply.reasoning += "".join(part.get("text", "") for part in parts)
             case {"type": "tool_use" | "server_tool_use", "name": name, "input": arguments}:
@@ -217,9 +211,9 @@ class PartialReply:
                 reply.tool_calls[-1]["function"]["arguments"] += text
 
     def _read_output(self, response: dict[str, Any]) -> None:
-        reply = self.reply = Reply(id=self.reply.id, output=response["output"])
+        reply = self.reply = Reply(id=self.reply.id)
         self._other_bytes = 0
-        for item in reply.output:
+        for item in response["output"]:
             self.calls_tool |= item.get("type") in _CLIENT_CALLS
             match item.get("type"):
                 case "message":
@@ -247,8 +241,6 @@ class PartialReply:
             if isinstance(value := response.get(name), str) and value:
                 self._labels[name] = value[:NAME_CHARS_MAX]
         self.reply.id = self._labels.get("id", "")
-        if isinstance(sources := response.get("citations"), list):  # Every event repeats them.
-            self.reply.citations = [{"url": each} if isinstance(each, str) else each for each in sources]
         self._counts.read(response)
         self.counted = self._counts.usage
 

@@ -20,7 +20,8 @@ class Recording:
     A record is the content type, a newline, and the compressed body in base64.
     """
 
-    def __init__(self, replay: Replay, request: Any) -> None:
+    def __init__(self, replay: Replay, request: Any, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
         self._replay = replay
         self._request = request
         self._slot = ""
@@ -32,7 +33,7 @@ class Recording:
             return False
         request = self._request
         is_upload = "json" not in request.headers.get("content-type", "json")
-        if is_upload or not self._replay.step_name:
+        if is_upload or not self._is_enabled or not self._replay.step_name:
             return False
         body = request.content.encode() if isinstance(request.content, str) else request.content
         digest = hashlib.blake2b(f"{request.url.netloc!r}{request.url.path} ".encode(), digest_size=16)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.common.config.loader import parse
+from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.console.errors import EXIT_FAILED, report_errors
 from coordinator.common.console.output import multiline
@@ -30,9 +30,6 @@ from worker_agent.testing.foreground.effects import EffectGuard
 from worker_agent.testing.foreground.live import run_task
 from worker_agent.testing.foreground.replayed import replay_task, stop_replay
 
-_NO_CLUSTER = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
-"""The smallest valid configuration, to which variables such as CLUSTER__LLM__MODEL apply."""
-
 
 def main(job: Job) -> int:
     """Return the exit status. Raises CoordinatorError for a failure outside the app's code."""
@@ -40,7 +37,7 @@ def main(job: Job) -> int:
     # asyncio replaces the default handler by one that cannot interrupt a prompt.
     signal.signal(signal.SIGINT, lambda *given: signal.default_int_handler(*given))
     # The models are those of the cluster, but its cache servers must not see this run.
-    config = job.locator.load_config() or parse(_NO_CLUSTER, "environment", use_environment=True)
+    config = job.locator.load_config() or config_without_cluster()
     config = replace(config, cache=CacheSettings())
     add_app_directory(job.app)
     carry_context()

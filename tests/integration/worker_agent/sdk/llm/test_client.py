@@ -19,13 +19,22 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
-from tests.support.servers.llm import TOKENS, Provider, app, events, failure, stream_of
+from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
 from worker_agent import App, ModelError, PermanentError, Throttled, current_context
+from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.runtime import metrics
+from worker_agent.runtime.llm.chat import loading
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, describe_fault, requested_delay_s
 from worker_agent.testing import AppTester
 
-THINKING = {"reasoning_effort": "high", "max_tokens": 32_768}
+THINKING = {"reasoning_effort": "high", "max_completion_tokens": 32_768}
+
+
+def completion(message: dict[str, Any], **fields: Any) -> web.Response:
+    """Return a whole reply of Chat Completions."""
+    choice = {"index": 0, "message": {"role": "assistant"} | message, "finish_reason": "stop"}
+    head = {"id": "r1", "object": "chat.completion", "created": 1, "model": "m"}
+    return web.json_response(head | {"choices": [choice]} | fields)
 
 
 def connect(provider: Provider, application: App = app, **settings: Any) -> AppTester:
@@ -47,7 +56,7 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     metrics.drain()
     assert (await ask(tester, stream=True))["text"] == (await ask(tester, top_k=3))["text"] == "HI"
     messages = [{"role": "user", "content": "hi"}]
-    assert provider.requests[1] == {"model": "gpt-5.2", "messages": messages, "top_k": 3} | THINKING
+    assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "top_k": 3, "stream": False} | THINKING
     assert await tester.run("ask_blocking", user="ann") == "AB"
     assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
     assert tester.tokens_used["ann"] == 4 * TOKENS
@@ -68,13 +77,13 @@ async def test_a_retry_replays_the_reply_for_free(tasks: Tasks) -> None:
 @pytest.mark.parametrize(
     ("settings", "request_", "effort", "limit"),
     [
-        ({}, {"model": "openai/o3"}, "high", 32_768),
+        ({}, {"model": "o3"}, "high", 32_768),
         ({}, {"reasoning_effort": "low"}, "low", 32_768),
         ({}, {"reasoning_effort": None}, "", 32_768),
-        ({}, {"temperature": 0}, "", 32_768),
-        ({}, {"max_tokens": 50}, "", 50),
+        ({}, {"temperature": 0}, "none", 4_096),
+        ({}, {"max_tokens": 50}, "none", 50),
         ({"model": "gpt-4o"}, {}, "", 4_096),
-        ({"model": "qwen", "effort": "low"}, {}, "low", 32_768),
+        ({"model": "qwen3:8b", "effort": "low"}, {}, "low", 32_768),
         ({"effort": "low", "reply_tokens_max": 9}, {"model": "gpt-4o"}, "", 9),
         ({"effort": ""}, {}, "", 32_768),
     ],
@@ -85,17 +94,17 @@ async def test_a_model_thinks_hard_where_it_can(
     """The default effort goes only to requests that accept it, and the token limit leaves room for it."""
     async with connect(provider, **settings) as tester:
         await ask(tester, **request_)
-    assert (provider.requests[0].get("reasoning_effort", ""), provider.requests[0]["max_tokens"]) == (effort, limit)
+    [sent] = provider.requests
+    assert sent.get("reasoning_effort", "") == effort
+    assert sent.get("max_tokens", sent.get("max_completion_tokens")) == limit
 
 
 async def test_a_reply_that_is_all_thinking_is_an_error(tasks: Tasks, provider: Provider) -> None:
     """An empty reply that the token limit has cut short is charged, and fails the task with advice."""
-    incomplete = {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}, "output": []}
-    provider.script += [events({"reasoning_content": "hm"}, finish_reason="length"), web.json_response(incomplete)]
-    for call in (lambda: current_context().llm.chat("hi", stream=True), lambda: current_context().llm.respond("hi")):
-        with pytest.raises(ModelRefusal, match="32,768 tokens on thinking"):
-            await tasks.call(call)
-    assert (provider.requests[1]["reasoning"], tasks.tokens_used["ann"] > TOKENS) == ({"effort": "high"}, True)
+    provider.script.append(events({"reasoning_content": "hm"}, finish_reason="length"))
+    with pytest.raises(ModelRefusal, match="32,768 tokens on thinking"):
+        await tasks.call(lambda: current_context().llm.chat("hi", stream=True))
+    assert tasks.tokens_used["ann"] == TOKENS
 
 
 async def test_caching_is_opt_in_and_per_user_and_request(tester: AppTester, provider: Provider) -> None:
@@ -144,7 +153,7 @@ async def test_a_response_format_is_validated_before_it_is_stored(tasks: Tasks, 
 
     with pytest.raises(ModelError, match="not a valid City"):
         await tasks.call(call, task_id="t")
-    provider.script.append(web.json_response({"choices": [{"message": {"content": '{"name": "Oslo"}'}}]}))
+    provider.script.append(completion({"content": '{"name": "Oslo"}'}))
     assert [(await tasks.call_and_crash(call)).parsed for _ in range(2)] == 2 * [City(name="Oslo")]
     assert [each["response_format"]["json_schema"]["schema"]["required"] for each in provider.requests] == 2 * [
         ["name"]
@@ -152,45 +161,34 @@ async def test_a_response_format_is_validated_before_it_is_stored(tasks: Tasks, 
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_respond(tasks: Tasks, provider: Provider, stream: bool) -> None:
-    text, source = '{"name": "Oslo"}', {"type": "url_citation", "url": "https://example.com"}
-    output = [
-        {"type": "reasoning", "summary": [{"text": "hm"}], "encrypted_content": "x"},
-        {"type": "message", "content": [{"type": "output_text", "text": text, "annotations": [source]}]},
-    ]
-    whole = {"id": "r1", "status": "completed", "output": output, "usage": {"input_tokens": 30, "output_tokens": 12}}
-    pieces = {"type": "response.output_text.delta", "delta": text}, {"type": "response.completed", "response": whole}
-    provider.script.append(stream_of(*pieces) if stream else web.json_response(whole))
-    for _ in range(2):
-        reply = await tasks.call_and_crash(
-            lambda: current_context().llm.respond("hi", stream=stream, response_format=City)
-        )
-        assert (reply.parsed, reply.reasoning, reply.citations) == (City(name="Oslo"), "hm", [source])
-        assert (reply.id, reply.output, reply.finish_reason) == ("r1", output, "stop")
-    (request,) = provider.requests
-    assert (request["max_output_tokens"], request["text"]["format"]["name"]) == (32_768, "City")
-    assert (tasks.tokens_used["ann"], tasks.output) == (TOKENS, [text] * stream)
+async def test_a_compatible_server_gets_its_reasoning_back(tasks: Tasks, provider: Provider, stream: bool) -> None:
+    call = {"index": 0, "id": "a", "type": "function", "function": {"name": "look", "arguments": "{}"}}
+    message = {"role": "assistant", "content": "x", "reasoning_content": "hm", "tool_calls": [call]}
+    provider.script.append(events(message) if stream else completion(message))
+
+    async def loop() -> str:
+        llm = current_context().llm
+        reply = await llm.chat([HI], stream=stream, model="qwen")
+        await llm.chat([HI, reply.message, {"role": "tool", "tool_call_id": "a", "content": "seen"}], model="qwen")
+        return reply.reasoning
+
+    assert await tasks.call(loop) == "hm"
+    assert provider.requests[1]["messages"][1]["reasoning_content"] == "hm"
 
 
 @pytest.mark.parametrize("stream", [False, True])
-async def test_reasoning_and_citations_are_kept(tasks: Tasks, provider: Provider, stream: bool) -> None:
-    call = {"id": "a", "type": "function", "function": {"name": "look", "arguments": "{}"}}
-    message = {
-        "content": "x",
-        "reasoning_content": "hm",
-        "reasoning_details": [{"signature": "s"}],
-        "tool_calls": [call],
-    }
-    sent = message | {"annotations": [{"url": "u"}]}
-    provider.script.append(events(sent) if stream else web.json_response({"choices": [{"message": sent}]}))
-    reply = await tasks.call(lambda: current_context().llm.chat("hi", stream=stream))
-    assert (reply.reasoning, reply.citations, reply.message) == ("hm", [{"url": "u"}], message | {"role": "assistant"})
+async def test_a_models_refusal_is_its_text(tester: AppTester, provider: Provider, stream: bool) -> None:
+    message = {"refusal": "I cannot help with that."}
+    provider.script.append(events(message) if stream else completion(message))
+    reply = await ask(tester, stream=stream)
+    assert (reply["text"], reply["finish_reason"]) == (message["refusal"], "content_filter")
+    assert tester.output == [reply["text"]] * stream
 
 
 @pytest.fixture
 async def pairs(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AppTester]:
     """Return a tester that sends a batch exactly when it has two prompts."""
-    monkeypatch.setattr("worker_agent.runtime.llm.endpoint.BATCH_WAIT_S", 600)
+    monkeypatch.setattr("worker_agent.runtime.llm.completions.BATCH_WAIT_S", 600)
     async with connect(provider, batch_size=2) as running:
         yield running
 
@@ -252,12 +250,12 @@ async def test_exhausted_credit_is_named(tester: AppTester, provider: Provider) 
     assert (await ask(tester))["text"] == "HI"
 
 
-@pytest.mark.parametrize(("total", "output"), [(3_100, 2_100), (1_100, 100), (5, 100), (None, 100), (10**12, 100)])
+@pytest.mark.parametrize(("total", "output"), [(3_100, 2_100), (1_100, 100), (5, 100), (10**12, 100)])
 async def test_reasoning_that_only_the_total_counts_is_charged_as_output(
     tester: AppTester, provider: Provider, total: int | None, output: int
 ) -> None:
     usage = {"prompt_tokens": 1_000, "completion_tokens": 100, "total_tokens": total}
-    provider.script.append(web.json_response({"choices": [{"message": {"content": "a"}}], "usage": usage}))
+    provider.script.append(completion({"content": "a"}, usage=usage))
     assert ((await ask(tester))["completion_tokens"], tester.tokens_used["ann"]) == (output, 1_000 + output)
 
 
@@ -271,7 +269,7 @@ def test_retry_after(value: str, delay_s: float) -> None:
 
 async def test_a_broken_stream_is_charged_but_not_stored(tester: AppTester, provider: Provider) -> None:
     provider.script.append(events({"content": "word" * 100}, finish_reason=""))
-    with pytest.raises(ModelError, match="ended early"):
+    with pytest.raises(ModelError, match="before the reply was complete"):
         await ask(tester, task_id="t", stream=True, cache_ttl_s=600)
     assert 100 < tester.tokens_used["ann"] < 120
     assert (await ask(tester, task_id="t", stream=True, cache_ttl_s=600))["text"] == "HI"
@@ -309,7 +307,7 @@ async def test_each_call_is_recorded_once_however_it_ends(tester: AppTester, pro
     failed, answered, cached = tester.model_calls
     assert ("HTTP 500" in failed.error, failed.usage.cost_usd, failed.prompt[0].text) == (True, 0, "hi")
     assert answered.reply == "HI"
-    assert answered.usage.cost_usd == pytest.approx((30 * 1.75 + 12 * 14) / 1e6)
+    assert answered.usage.cost_usd == pytest.approx((30 * 1 + 12 * 5) / 1e6)
     assert (cached.reply, cached.usage.cost_usd, cached.is_cached) == ("HI", 0, True)
 
 
@@ -317,16 +315,15 @@ async def test_a_call_is_a_span(tester: AppTester, provider: Provider, monkeypat
     (tracing := TracerProvider()).add_span_processor(SimpleSpanProcessor(exporter := InMemorySpanExporter()))
     monkeypatch.setattr(trace, "get_tracer", tracing.get_tracer)
     usage = {"prompt_tokens": 30, "completion_tokens": 12, "prompt_tokens_details": {"cached_tokens": 20}}
-    choices = [{"message": {"content": "x"}, "finish_reason": "stop"}]
-    provider.script.append(web.json_response({"id": "r1", "model": "gpt-5.2-x", "choices": choices, "usage": usage}))
+    provider.script.append(completion({"content": "x"}, model="gpt-5.2-x", usage=usage | {"total_tokens": 42}))
     await ask(tester, temperature=0.5)
     call, task, *_ = exporter.get_finished_spans()
-    assert (call.name, call.kind, call.parent) == ("chat gpt-5.2", trace.SpanKind.CLIENT, task.context)
+    assert (call.name, call.kind, call.parent) == (f"chat {OPENAI_MODEL}", trace.SpanKind.CLIENT, task.context)
     assert {key[7:]: value for key, value in (call.attributes or {}).items() if key.startswith("gen_ai.")} == {
         "operation.name": "chat",
         "provider.name": "openai",
-        "request.model": "gpt-5.2",
-        "request.max_tokens": 32_768,
+        "request.model": OPENAI_MODEL,
+        "request.max_tokens": 4_096,
         "request.temperature": 0.5,
         "response.id": "r1",
         "response.model": "gpt-5.2-x",
@@ -337,13 +334,14 @@ async def test_a_call_is_a_span(tester: AppTester, provider: Provider, monkeypat
     }
 
 
+@pytest.mark.filterwarnings("ignore::pydantic_ai.UsageExtractionFailedWarning")
 async def test_invalid_responses(tester: AppTester, provider: Provider) -> None:
     for response in (web.Response(text="<html>"), web.json_response({"choices": []}), web.json_response(text="{")):
         provider.script.append(response)
         with pytest.raises(ModelError, match="invalid response"):
             await ask(tester)
-    usage = {"prompt_tokens": -5, "completion_tokens": 1}
-    provider.script.append(web.json_response({"choices": [{"message": {"content": "x"}}], "usage": usage}))
+    usage = {"prompt_tokens": -5, "completion_tokens": 1, "total_tokens": 1}
+    provider.script.append(completion({"content": "x"}, usage=usage))
     assert (await ask(tester))["prompt_tokens"] > 0
 
 
@@ -391,6 +389,7 @@ async def test_the_key_file_can_be_rotated(provider: Provider, tmp_path: Path) -
 
 
 async def test_a_missing_extra_gives_the_install_command(tester: AppTester, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "openai", None)
+    monkeypatch.setattr(loading, "_imported", set())
+    monkeypatch.setitem(sys.modules, "pydantic_ai.models.openai", None)
     with pytest.raises(ConfigError, match=r"^ctx.llm needs .*fleet-coordinator\[llm\]"):
         await ask(tester)

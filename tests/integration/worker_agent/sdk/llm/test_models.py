@@ -70,7 +70,7 @@ def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pyt
 
 
 async def test_each_prompt_of_a_batch_gets_its_own_completion(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("worker_agent.runtime.llm.endpoint.BATCH_WAIT_S", 0.5)
+    monkeypatch.setattr("worker_agent.runtime.llm.completions.BATCH_WAIT_S", 0.5)
     metrics.drain()
     requests = [{"prompt": prompt, "max_tokens": 1} for prompt in ("The capital of France is", "One, two, three,")]
     async with AppTester(app) as tester:

@@ -1,0 +1,215 @@
+"""Send one request of `ctx.llm.chat` to one model.
+
+The request passes through the same `Exchange` as that of any other client. The exchange reserves and charges the quota,
+and notices half an answer. Its errors replace the library's, which repeat a key that the provider has quoted.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import httpx2
+from cachetools import LRUCache
+from pydantic_ai import direct
+from pydantic_ai.exceptions import ContentFilterError
+from pydantic_ai.messages import (
+    ModelMessage,
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+    ThinkingPart,
+    ThinkingPartDelta,
+)
+from pydantic_ai.models import Model, ModelRequestParameters
+from pydantic_ai.settings import ModelSettings
+
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from worker_agent.runtime.llm.accounts import Account, ModelName
+from worker_agent.runtime.llm.chat import conversation, models
+from worker_agent.runtime.llm.chat.private_parts import PrivateParts
+from worker_agent.runtime.llm.chat.request import ChatRequest, Listener
+from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
+from worker_agent.runtime.llm.endpoint import http_options
+from worker_agent.runtime.llm.errors import ModelError, ModelRefusal
+from worker_agent.runtime.llm.exchange import Exchange
+from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.messages import Reply
+from worker_agent.runtime.llm.providers import KeyOwner
+from worker_agent.runtime.llm.recognition import meterable
+from worker_agent.runtime.metering.attribution import already_metered
+from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.resources import SdkSettings
+
+MODELS_MAX = 64
+
+
+@dataclass
+class _Call:
+    """What the HTTP client learns about the request that the library makes."""
+
+    meter: Meter
+    account: Account
+    exchange: Exchange | None = None
+    response: httpx2.Response | None = None
+    refusal: CoordinatorError | None = None
+    """Why the meter did not let it through. The providers' clients would report that as a failed connection."""
+
+
+_current_call: ContextVar[_Call] = ContextVar("llm_call")
+
+
+class _MeteredClient(httpx2.AsyncClient):
+    async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        call = _current_call.get()
+        recognized = meterable(request)
+        assert recognized is not None, f"the meter cannot read a request to {request.url.path}"
+        api, body = recognized
+        address = str(request.url.copy_with(query=None))
+        try:
+            described = describe(api, address, body, PLAIN_TOKENS)
+            owner = KeyOwner(frozenset([call.account.key]))
+            # The step records the reply.
+            call.exchange = Exchange(call.meter, request, described, owner, is_recorded=False)
+            with already_metered():
+                call.response = await call.exchange.send(partial(super().send, request, **options))
+        except CoordinatorError as error:
+            call.refusal = error
+            raise
+        assert call.response is not None
+        return call.response
+
+
+class ChatClient:
+    """The models of one process, which share their connections."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self._settings: LlmSettings = settings.llm
+        self._http = _MeteredClient(**http_options(settings.llm))
+        self._models: LRUCache[tuple[ModelName, Account], Model] = LRUCache(MODELS_MAX)
+
+    async def close(self) -> None:
+        """Close the pooled connections."""
+        await self._http.aclose()
+
+    def model(self, name: ModelName, account: Account) -> Model:
+        """Return the library's model. A new key gets a new one."""
+        if (name, account) not in self._models:
+            self._models[name, account] = models.create_model(name, account, self._http)
+        return self._models[name, account]
+
+    async def ask(
+        self, request: ChatRequest, *, name: ModelName, account: Account, meter: Meter, listener: Listener | None
+    ) -> Reply:
+        """Return a model's whole reply. With a `listener`, it is streamed.
+
+        Raises:
+            InvalidRequest: The request cannot be expressed in the model's API.
+            ModelError: The provider has failed or refused, or the token limit has left nothing usable.
+            Throttled: The quota requires a wait. See also `Meter.call`.
+        """
+        model = self.model(name, account)
+        private_parts = PrivateParts(account, name)
+        converted = conversation.convert(request.messages, name.api, private_parts)
+        parameters = models.request_parameters(request, model.profile)
+        settings = models.request_settings(
+            request, name=name, profile=model.profile, conversation=converted, defaults=self._settings
+        )
+
+        call = _Call(meter, account)
+        token = _current_call.set(call)
+        try:
+            messages = model.prepare_messages(converted.messages, parameters)
+            response = await _send(model, messages, settings=settings, parameters=parameters, listener=listener)
+        except Exception as error:
+            raise await _explain(error, call, name) from None
+        finally:
+            _current_call.reset(token)
+            await _settle(call)
+        assert call.exchange is not None
+        failure = await call.exchange.settlement()
+        if isinstance(failure, Exception):  # The library overlooks some errors in a stream.
+            raise failure
+
+        reply = conversation.to_reply(response, private_parts)
+        usage = call.exchange.usage()
+        reply.model = request.model
+        reply.prompt_tokens = int(usage.input_tokens)
+        reply.cached_tokens = int(usage.cached_tokens)
+        reply.completion_tokens = int(usage.output_tokens)
+        _check_complete(reply, settings["max_tokens"])
+        return reply
+
+
+async def _send(
+    model: Model,
+    messages: list[ModelMessage],
+    *,
+    settings: ModelSettings,
+    parameters: ModelRequestParameters,
+    listener: Listener | None,
+) -> ModelResponse:
+    # The meter makes the span, so the library must not make a second one.
+    options: dict[str, Any] = {"model_settings": settings, "model_request_parameters": parameters, "instrument": False}
+    if listener is None:
+        return await direct.model_request(model, messages, **options)
+    async with direct.model_request_stream(model, messages, **options) as stream:
+        async for event in stream:
+            match event:
+                case PartDeltaEvent(delta=TextPartDelta(content_delta=text)) if text:
+                    await listener.on_text(text)
+                case PartStartEvent(part=TextPart(content=text)) if text:
+                    await listener.on_text(text)
+                case PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))) if text and listener.on_reasoning:
+                    await listener.on_reasoning(text)
+                case PartStartEvent(part=ThinkingPart(content=text)) if text and listener.on_reasoning:
+                    await listener.on_reasoning(text)
+        response = stream.get()
+    refusal = conversation.refusal_text(response)
+    if refusal and not response.text:
+        await listener.on_text(refusal)
+    return response
+
+
+async def _settle(call: _Call) -> None:
+    """End a stream that the library has left open, which charges it."""
+    if call.response is not None:
+        await call.response.aclose()
+
+
+async def _explain(error: Exception, call: _Call, name: ModelName) -> BaseException:
+    """Return what to raise for an exception that has come out of the library."""
+    if call.refusal is not None:
+        return call.refusal
+    if isinstance(error, CoordinatorError):  # From the listener.
+        return error
+    if call.exchange is None:
+        return InvalidRequest(f"cannot send this request to {name.name}: {error}")
+    await _settle(call)
+    failure = await call.exchange.settlement()
+    if isinstance(failure, Exception):
+        return failure
+    if isinstance(error, ContentFilterError):
+        return ModelRefusal(f"the content filter of {name.name} has refused the request")
+    return ModelError(
+        f"the model endpoint at {call.account.host} sent an invalid response ({type(error).__name__}); "
+        f"check that its address serves the API of {name.api.value}"
+    )
+
+
+def _check_complete(reply: Reply, tokens_max: int) -> None:
+    """Raise ModelError unless the handler can act on a reply. Text that was cut off is still of use."""
+    if reply.finish_reason == "error":
+        raise ModelError(f"{reply.model} ended its reply with an error, such as a malformed tool call")
+    if reply.finish_reason == "content_filter" and reply.tool_calls:
+        raise ModelRefusal(f"the content filter of {reply.model} has cut off its tool calls")
+    if reply.finish_reason == "length" and not reply.text.strip():
+        raise ModelRefusal(
+            f"{reply.model} spent its {tokens_max:,} tokens on thinking, and gave no answer; "
+            "raise max_tokens or llm.reply_tokens_max, or lower llm.effort"
+        )

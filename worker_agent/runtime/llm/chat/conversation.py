@@ -1,0 +1,290 @@
+"""Convert OpenAI-style messages to those of Pydantic AI, and its response to a `Reply`. Pure.
+
+A history may have been written by other models, or cut anywhere. What one provider accepts and another refuses is
+repaired here, because the same history would otherwise fail every later turn.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai.messages import (
+    BinaryContent,
+    DocumentUrl,
+    ImageUrl,
+    ModelMessage,
+    ModelRequest,
+    ModelRequestPart,
+    ModelResponse,
+    ModelResponsePart,
+    SystemPromptPart,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+    UploadedFile,
+    UserContent,
+    UserPromptPart,
+)
+from pydantic_core import to_jsonable_python
+
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.threads.history import OUTCOME_UNKNOWN
+from worker_agent.runtime.llm.accounts import Api
+from worker_agent.runtime.llm.chat.private_parts import PrivateParts
+from worker_agent.runtime.llm.messages import Message, Reply
+
+EMPTY = "(empty)"
+"""Stands for a message or a result without text, which Anthropic refuses."""
+OPENING = "(The conversation begins here.)"
+"""Precedes an assistant that speaks first. Anthropic and Gemini want the user to."""
+_PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
+"""Anthropic allows these characters, and Chat Completions this length."""
+_AUDIO_TYPES = {"mp3": "audio/mpeg"}
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """The messages for one model."""
+
+    messages: list[ModelMessage]
+    has_unsigned_calls: bool
+    """Whether the tool loop that is under way has a reply without this model's private parts."""
+
+
+def convert(messages: Sequence[Message], api: Api, private_parts: PrivateParts) -> Conversation:
+    """Return a conversation that the API accepts.
+
+    Raises:
+        InvalidRequest: A message is malformed, or the tool loop that is under way lacks a call or a result.
+    """
+    builder = _Builder(api)
+    loop_start = _start_of_tool_loop(messages)
+    has_unsigned_calls = False
+    for index, message in enumerate(messages):
+        try:
+            if message["role"] == "assistant":
+                # Those of earlier turns gain nothing, and are refused once anything before them has changed.
+                original = private_parts.open(message) if index >= loop_start else None
+                has_unsigned_calls |= index >= loop_start and original is None
+                builder.add_reply(message, original)
+            elif message["role"] == "tool":
+                builder.add_result(message)
+            elif message["role"] == "user":
+                builder.add_prompt(message)
+            else:
+                builder.add_instructions(message)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"message {index} {error}") from None
+        except (LookupError, TypeError, AttributeError, ValueError) as error:
+            problem = f"message {index} is not in the format of Chat Completions ({type(error).__name__}: {error})"
+            raise InvalidRequest(f"{problem:.300}; see the guide to models") from None
+    return Conversation(builder.finish(), has_unsigned_calls)
+
+
+def to_reply(response: ModelResponse, private_parts: PrivateParts) -> Reply:
+    """Return a response as the author sees it, without its counts of tokens."""
+    texts = [part for part in response.parts if isinstance(part, TextPart)]
+    reply = Reply(
+        # As the pieces of a stream add up. `response.text` would put blank lines between some.
+        text="".join(part.content for part in texts) or refusal_text(response),
+        finish_reason=_finish_reason(response),
+        tool_calls=[_call_as_dict(call) for call in response.tool_calls],
+        id=response.provider_response_id or "",
+        reasoning=response.thinking or "",
+        citations=[to_jsonable_python(citation) for part in texts for citation in part.citations or ()],
+    )
+    if reply.tool_calls:
+        reply.private_parts = private_parts.seal(response, reply.message)
+    return reply
+
+
+def refusal_text(response: ModelResponse) -> str:
+    """Return the words with which one of OpenAI's models has declined to answer. They are in no part."""
+    return str((response.provider_details or {}).get("refusal") or "")
+
+
+def _finish_reason(response: ModelResponse) -> str:
+    if response.finish_reason in ("length", "content_filter", "error"):
+        return response.finish_reason
+    return "tool_calls" if response.tool_calls else "stop"  # Gemini says "stop" for both.
+
+
+def _call_as_dict(call: ToolCallPart) -> dict[str, Any]:
+    # Text stays as the model wrote it, even if it is not JSON. Claude sends none for a tool without parameters.
+    arguments = call.args if isinstance(call.args, str) else json.dumps(call.args or {}, ensure_ascii=False)
+    function = {"name": call.tool_name, "arguments": arguments or "{}"}
+    return {"id": call.tool_call_id, "type": "function", "function": function}
+
+
+def _start_of_tool_loop(messages: Sequence[Message]) -> int:
+    """Return the index after the model's last reply without tool calls."""
+    for index in reversed(range(len(messages))):
+        if messages[index]["role"] == "assistant" and not messages[index].get("tool_calls"):
+            return index + 1
+    return 0
+
+
+@dataclass(frozen=True)
+class _OpenCall:
+    """A tool call that has no result yet."""
+
+    given_id: str
+    """As in the author's messages. `part` may have another."""
+    part: ToolCallPart
+
+
+class _Builder:
+    """Collects alternating requests and responses, in which each tool call is directly followed by its result."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._messages: list[ModelMessage] = []
+        self._results: list[ModelRequestPart] = []
+        self._prompts: list[ModelRequestPart] = []
+        """With `_results`, what has been added since the last reply."""
+        self._open_calls: list[_OpenCall] = []
+        self._used_ids: set[str] = set()
+        self._has_begun = False
+        """Whether anything but instructions has been added."""
+
+    def add_instructions(self, message: Message) -> None:
+        text = "\n".join(each for each in _content(message, self._api) if isinstance(each, str))
+        if text:
+            self._prompts.append(SystemPromptPart(text))
+
+    def add_prompt(self, message: Message) -> None:
+        content = _content(message, self._api) or [EMPTY]
+        self._prompts.append(UserPromptPart(_unwrapped(content)))
+        self._has_begun = True
+
+    def add_reply(self, message: Message, original: ModelResponse | None) -> None:
+        """Add a message of the assistant. `original` is the same with its private parts."""
+        response = original or self._portable_response(message)
+        if not response.parts:
+            return
+        if not self._has_begun and self._api in (Api.MESSAGES, Api.GEMINI):
+            self._prompts.append(UserPromptPart(OPENING))
+        self._end_request()
+        self._messages.append(response)
+        self._has_begun = True
+        for call, part in zip(message.get("tool_calls") or (), response.tool_calls, strict=True):
+            self._open_calls.append(_OpenCall(call["id"], part))
+            self._used_ids.add(part.tool_call_id)
+
+    def add_result(self, message: Message) -> None:
+        call_id = message["tool_call_id"]
+        call = next((each for each in self._open_calls if each.given_id == call_id), None)
+        if call is None and not self._has_begun:
+            return  # The history has been cut between a call and its result.
+        if call is None:
+            raise InvalidRequest(
+                f"is the result of tool call {call_id!r:.80}, which the reply before it does not have; "
+                "append reply.message before the results"
+            )
+        self._open_calls.remove(call)
+        self._answer(call, _unwrapped(_content(message, self._api) or [EMPTY]))
+
+    def finish(self) -> list[ModelMessage]:
+        if self._open_calls and not self._prompts:
+            call = self._open_calls[0]
+            raise InvalidRequest(
+                f"tool call {call.given_id!r:.80} of {call.part.tool_name} has no result; "
+                'append {"role": "tool", "tool_call_id": ..., "content": ...} for each call'
+            )
+        self._end_request()
+        return self._messages
+
+    def _answer(self, call: _OpenCall, content: str | list[UserContent]) -> None:
+        self._results.append(ToolReturnPart(call.part.tool_name, content, call.part.tool_call_id))
+
+    def _end_request(self) -> None:
+        for call in self._open_calls:  # Its turn was stopped, and the conversation has gone on.
+            self._answer(call, OUTCOME_UNKNOWN)
+        if self._results or self._prompts:
+            self._messages.append(ModelRequest([*self._results, *self._prompts]))
+        self._open_calls = []
+        self._results = []
+        self._prompts = []
+
+    def _portable_response(self, message: Message) -> ModelResponse:
+        texts = [each for each in _content(message, self._api) if isinstance(each, str)]
+        parts: list[ModelResponsePart] = [TextPart(text) for text in texts]
+        for call in message.get("tool_calls") or ():
+            function = call["function"]
+            parts.append(
+                ToolCallPart(function["name"], function.get("arguments") or "{}", self._portable_id(call["id"]))
+            )
+        return ModelResponse(parts)
+
+    def _portable_id(self, call_id: str) -> str:
+        """Return an id that every API accepts. It depends only on what precedes it, which keeps prompts cacheable."""
+        number = len(self._used_ids)
+        # Some servers number the calls of each reply from 0, and Anthropic refuses an id that occurs twice.
+        while call_id in self._used_ids or not _PORTABLE_CALL_ID.fullmatch(call_id):
+            number += 1
+            call_id = f"call_{number}"
+        self._used_ids.add(call_id)
+        return call_id
+
+
+def _unwrapped(content: list[UserContent]) -> str | list[UserContent]:
+    """Return a lone text as a string, which is all that some compatible servers take."""
+    return content[0] if len(content) == 1 and isinstance(content[0], str) else content
+
+
+def _content(message: Message, api: Api) -> list[UserContent]:
+    """Return a message's texts and files, without blank texts."""
+    content = message.get("content")
+    items: list[UserContent]
+    if content is None:
+        items = []
+    elif isinstance(content, str):
+        items = [content]
+    elif message["role"] == "tool" and not _is_list_of_parts(content):
+        items = [json.dumps(content, ensure_ascii=False)]
+    else:
+        items = [_item(part, api) for part in content]
+    return [each for each in items if not isinstance(each, str) or each.strip()]
+
+
+def _is_list_of_parts(content: object) -> bool:
+    """Tell a tool's texts and files from its JSON data."""
+    kinds = ("text", "image_url", "file", "input_audio")
+    if not isinstance(content, list) or not content:
+        return False
+    return all(isinstance(each, dict) and each.get("type") in kinds and each["type"] in each for each in content)
+
+
+def _item(part: Mapping[str, Any], api: Api) -> UserContent:
+    match part:
+        case {"type": "text", "text": str(text)} | {"type": "refusal", "refusal": str(text)}:
+            return text
+        case {"type": "image_url", "image_url": {"url": str(url), **options}}:
+            metadata = {"detail": options["detail"]} if "detail" in options and api.provider.name == "openai" else None
+            if url.startswith("data:"):
+                return _decoded(url, metadata=metadata)
+            return ImageUrl(url, vendor_metadata=metadata)
+        case {"type": "file", "file": {"file_data": str(url)}}:
+            if url.startswith("data:"):
+                return _decoded(url, filename=part["file"].get("filename"))
+            return DocumentUrl(url)
+        case {"type": "file", "file": {"file_id": str(file_id)}}:
+            provider_name: Any = api.provider.name
+            return UploadedFile(file_id, provider_name)
+        case {"type": "input_audio", "input_audio": {"data": str(data), "format": str(kind)}}:
+            return BinaryContent(base64.b64decode(data), media_type=_AUDIO_TYPES.get(kind, f"audio/{kind}"))
+    raise InvalidRequest(
+        f"has an invalid part of type {part.get('type')!r:.40}; "
+        "use text, image_url, file or input_audio, as in Chat Completions"
+    )
+
+
+def _decoded(url: str, *, filename: str | None = None, metadata: dict[str, Any] | None = None) -> BinaryContent:
+    """Return the content of a data: URL."""
+    content = BinaryContent.from_data_uri(url)
+    return BinaryContent(content.data, media_type=content.media_type, identifier=filename, vendor_metadata=metadata)

@@ -1,0 +1,137 @@
+"""`ctx.llm.complete`: the older Completions API, whose requests can carry the prompts of several tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakValueDictionary
+
+from worker_agent.runtime.batching import TaskBatcher
+from worker_agent.runtime.llm.accounts import OPENAI, Account
+from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
+from worker_agent.runtime.llm.errors import ModelError, ModelOutage, is_sent, status_error, transport_error
+from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.health import watch_request
+from worker_agent.runtime.llm.messages import Reply
+from worker_agent.runtime.llm.providers import record_rate_limit
+from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
+from worker_agent.runtime.metering.attribution import already_metered
+from worker_agent.runtime.metering.meter import Meter
+from worker_agent.runtime.metrics import record
+from worker_agent.runtime.resources import SdkSettings
+
+BATCH_WAIT_S = 0.01
+
+
+@dataclass
+class _Call:
+    """One task's prompt. Each is metered by itself, because a batch can have several users."""
+
+    endpoint: ModelEndpoint
+    account: Account
+    body: dict[str, Any]
+    reading: PartialReply
+
+
+class Completions:
+    """The batches of one process."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self._batchers: WeakValueDictionary[str, TaskBatcher] = WeakValueDictionary()
+        self._batch_size = settings.llm.batch_size
+
+    async def close(self) -> None:
+        """Do nothing."""
+
+    async def ask(self, fields: dict[str, Any], endpoint: ModelEndpoint, meter: Meter) -> Reply:
+        """Send a request along with others that differ only in their prompts. Raises as `ctx.llm.complete` does."""
+        settings = endpoint.settings
+        account = endpoint.accounts.get(OPENAI)
+        model = fields.get("model") or settings.model
+        body = {"max_tokens": settings.reply_tokens_max or PLAIN_TOKENS} | fields
+        body["model"] = endpoint.accounts.parse(model).name
+        await endpoint.http()
+
+        reading = PartialReply(describe("completions", account.url, body, PLAIN_TOKENS))
+        batch_key = json.dumps([self._batch_size, body | {"prompt": ""}], sort_keys=True)
+        async with endpoint.providers.call(meter, reading):
+            batcher = self._batchers.setdefault(
+                batch_key, TaskBatcher(self._send_batch, self._batch_size, BATCH_WAIT_S)
+            )
+            await batcher.run({"calls": _Call(endpoint, account, body, reading)})
+
+        usage = reading.usage()
+        return Reply(
+            text=reading.reply.text,
+            finish_reason=reading.reply.finish_reason,
+            model=model,
+            id=reading.reply.id,
+            prompt_tokens=int(usage.input_tokens),
+            completion_tokens=int(usage.output_tokens),
+        )
+
+    async def _send_batch(self, calls: list[_Call]) -> list[BaseException | None]:
+        """Return each call's error or None. One bad prompt must not fail the tasks of other users."""
+        if len(calls) > 1:
+            try:
+                await _send(calls)
+                return [None] * len(calls)
+            except ModelOutage as error:  # Smaller batches would not get past it.
+                return [error] * len(calls)
+            except ModelError:
+                pass
+        errors = await asyncio.gather(*(_send([call]) for call in calls), return_exceptions=True)
+        if len(calls) > 1 and not any(errors):  # The endpoint does not take this many prompts.
+            self._batch_size = max(1, self._batch_size // 2)
+        return errors
+
+
+async def _send(calls: list[_Call]) -> None:
+    """Send one request, and give each call its part of the response."""
+    host = calls[0].account.host
+    with watch_request(host):
+        response = await _post(calls)
+        try:
+            content = response.json()
+            choices = sorted(content["choices"], key=lambda choice: choice.get("index", 0))
+            # The usage of a batch is not itemized, and llama.cpp reports only that of the first prompt.
+            shared = content if len(calls) == 1 else {}
+            for call, choice in zip(calls, choices, strict=True):
+                call.reading.read(shared | {"choices": [choice]})
+        except MALFORMED as error:
+            raise ModelError(
+                f"the model endpoint at {host} sent an invalid response ({type(error).__name__}); "
+                "check that llm.base_url is an OpenAI-compatible API"
+            ) from None
+
+
+async def _post(calls: list[_Call]) -> Any:
+    """Return a successful response. Errors lose their causes, which may quote the key."""
+    first = calls[0]
+    account = first.account
+    prompts = [call.body["prompt"] for call in calls]
+    body = first.body | {"prompt": prompts if len(calls) > 1 else prompts[0]}
+    headers = {"Authorization": f"Bearer {account.key}"}
+    http = await first.endpoint.http()
+
+    record("gpt_requests_per_min")
+    _set_billable(calls, True)
+    try:
+        with already_metered():
+            response = await http.post(f"{account.url}/completions", json=body, headers=headers)
+    except Exception as error:
+        _set_billable(calls, is_sent(error))
+        raise transport_error(account.host, error) from None
+    record_rate_limit(response.headers)
+    if not response.is_success:
+        _set_billable(calls, False)
+        raise status_error(account.host, response.status_code, response.headers, response.text, [account.key])
+    return response
+
+
+def _set_billable(calls: list[_Call], is_billable: bool) -> None:
+    for call in calls:
+        call.reading.is_billable = is_billable
