@@ -54,10 +54,12 @@ class ArgumentDecoder:
     @contextmanager
     def holding(self, invocation: Invocation) -> Iterator[None]:
         """Count an attempt's large arguments against its user within the block. Raises NeedsOwnProcess."""
-        if not (invocation.is_shared and invocation.user and (large := split_reference(invocation.arguments))):
+        large = split_reference(invocation.arguments) if invocation.is_shared and invocation.user else None
+        if not large:
             yield
             return
-        held = Counter({invocation.user: large[1].size_bytes})
+        _before, reference, _after = large
+        held = Counter({invocation.user: reference.size_bytes})
         if self._held_bytes[invocation.user] + held.total() > USER_BYTES_MAX:
             raise NeedsOwnProcess("the user's other running tasks have large arguments too")
         self._held_bytes += held
@@ -70,27 +72,34 @@ class ArgumentDecoder:
         """Return `handler.decode(arguments)`. Raises Throttled, or InvalidArguments also if it would take long."""
         if handler.is_cheap(arguments):
             return handler.decode(arguments)
-        cpu_s = cpu_s_max(len(arguments))
         async with self._fair_lock.hold(user):
-            if user and user in self._refused:
-                raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
-            if is_shared and await _has_many_items(arguments):
-                raise NeedsOwnProcess("its arguments have very many items")
-            if await _exceeds_limit(lambda: handler.decode(arguments), CPU_S_MAX if is_shared else cpu_s):
-                if is_shared and cpu_s > CPU_S_MAX:
-                    raise NeedsOwnProcess("its arguments take long to decode")
-                self._refused[user] = None
-                raise InvalidArguments(f"invalid arguments for {handler.definition.name}: {TOO_COSTLY}")
+            await self._try_decoding(handler, arguments, user, is_shared=is_shared)
             started_s = time.thread_time()
             try:
                 return handler.decode(arguments)
             finally:
                 await asyncio.sleep(2 * (time.thread_time() - started_s))  # Leave most of the time to other tasks.
 
+    async def _try_decoding(self, handler: Handler, arguments: str, user: str, *, is_shared: bool) -> None:
+        """Return if this process can afford to decode the arguments, whether they are valid or not."""
+        if user and user in self._refused:
+            raise Throttled(PENALTY_S, "the user's previous arguments took too long to validate")
+        if is_shared and await _has_many_items(arguments):
+            raise NeedsOwnProcess("its arguments have very many items")
+        # Large arguments may take longer than CPU_S_MAX, but not in a process that other tasks need.
+        allowed_s = cpu_s_max(len(arguments))
+        allowed_here_s = CPU_S_MAX if is_shared else allowed_s
+        if not await _exceeds_limit(lambda: handler.decode(arguments), allowed_here_s):
+            return
+        if allowed_s > allowed_here_s:
+            raise NeedsOwnProcess("its arguments take long to decode")
+        self._refused[user] = None
+        raise InvalidArguments(f"invalid arguments for {handler.definition.name}: {TOO_COSTLY}")
+
 
 async def _has_many_items(text: str) -> bool:
     """Return whether JSON has over SHARED_ITEMS_MAX items. Punctuation in a long string can also make this true."""
-    if len(text) <= 2 * SHARED_ITEMS_MAX:
+    if len(text) <= 2 * SHARED_ITEMS_MAX:  # An item and its comma take two characters.
         return False
     items = 0
     for start in range(0, len(text), COUNTED_CHARS):
@@ -100,6 +109,7 @@ async def _has_many_items(text: str) -> bool:
 
 
 async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:
+    """Call a function in a forked process, and return whether it ran out of CPU time or memory."""
     if sys.platform == "win32":
         return False
     # The warning is about threads; see BLOCKED_S_MAX.
@@ -118,5 +128,6 @@ async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:
             os._exit(0)
     with suppress(ChildProcessError):  # The app reaps all children.
         _, status = await invoke(os.waitpid, child, 0)
+        # SIGPROF is the CPU limit, and SIGKILL the kernel's answer to a lack of memory.
         return os.waitstatus_to_exitcode(status) in (-signal.SIGPROF, -signal.SIGKILL)
     return False

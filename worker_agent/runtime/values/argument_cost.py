@@ -4,6 +4,10 @@ Validators are native code that cannot be interrupted, and their worst case is q
 walks the schema and the value together, takes every branch of a union, and adds up worst-case costs. It stops at the
 budget, so it is quick itself. Arguments that exceed the budget are usually fine; they are validated in another process.
 
+Limits on size, depth and the number of items cannot replace this. An argument of 84 bytes takes 0.6 s for a union of
+two recursive models, and each further level doubles that. A set of 20,000 colliding integers takes 2.7 s, but a list of
+150,000 floats only 0.04 s. What is costly depends on the schema as much as on the value.
+
 The costs cover both jsonschema-rs and pydantic, in microseconds on a 2 GHz core.
 """
 
@@ -39,11 +43,13 @@ _KEY_PAIR_US = 0.1
 _PATTERN_STATE_US = 0.02
 """Per character, in an engine without backtracking."""
 _MULTIPLE_US = 30.0
+_INTEGER_BITS_MAX = 128
 _UNIONS = frozenset({"anyOf", "oneOf", "allOf"})
 _UNBOUNDED = frozenset(
     {"not", "if", "contains", "dependencies", "dependentSchemas", "additionalItems", "contentSchema"}
     | {"unevaluatedItems", "unevaluatedProperties", "$id", "$dynamicRef", "$recursiveRef"}
 )
+"""Keywords whose cost is not estimated. A value that meets one is never cheap."""
 
 
 class _OverBudget(Exception):
@@ -90,11 +96,15 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_parse_object)
 def _pattern_states(pattern: str) -> float:
     """Return an upper bound on the size of a pattern's automaton."""
     counts = [max(1, int(count)) for count in re.findall(r"(\d+),?\s*\}", pattern)]
-    # Counts multiply only if a group is repeated.
-    return len(pattern) * (math.prod(counts) if re.search(r"\)\s*\{|\}[\s?+]*\{", pattern) else max(counts, default=1))
+    # Counts multiply only if a group is repeated, as in "(a{30}){30}".
+    has_nested_counts = re.search(r"\)\s*\{|\}[\s?+]*\{", pattern)
+    copies = math.prod(counts) if has_nested_counts else max(counts, default=1)
+    return len(pattern) * copies
 
 
 class _Walk:
+    """Adds up the cost of validating one value. Raises _OverBudget as soon as that is too much."""
+
     def __init__(self, root: Any) -> None:
         self._root = root
         self._spent_us = 0.0
@@ -108,7 +118,7 @@ class _Walk:
         if "$ref" in schema:
             self.visit(self._root["$defs"][schema["$ref"].removeprefix("#/$defs/")], value)
             if len(schema) == 1:
-                return
+                return  # There is nothing but the reference.
         for union in _UNIONS.intersection(schema):
             for branch in schema[union]:
                 self.visit(branch, value)
@@ -118,7 +128,7 @@ class _Walk:
             self._visit_object(schema, value)
         elif isinstance(value, list):
             self._visit_array(schema, value)
-        elif isinstance(value, int) and value.bit_length() > 128:
+        elif isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
             raise _OverBudget
         elif "multipleOf" in schema:
             self._spend(_MULTIPLE_US)
@@ -132,8 +142,11 @@ class _Walk:
         self._spend(len(value) * char_us)
 
     def _visit_object(self, schema: Any, value: dict[str, Any]) -> None:
-        properties, other = schema.get("properties", {}), schema.get("additionalProperties", True)
-        self._spend(len(properties) + len(value) ** 2 * _KEY_PAIR_US + sum(map(len, value)) * _KEY_CHAR_US)
+        properties = schema.get("properties", {})
+        other = schema.get("additionalProperties", True)
+        collisions_us = len(value) ** 2 * _KEY_PAIR_US
+        conversions_us = sum(map(len, value)) * _KEY_CHAR_US
+        self._spend(len(properties) + collisions_us + conversions_us)
         for key, member in value.items():
             self.visit(properties.get(key, other), member)
             if "propertyNames" in schema:
@@ -143,11 +156,14 @@ class _Walk:
                 self.visit(matched, member)
 
     def _visit_array(self, schema: Any, value: list[Any]) -> None:
-        prefix, other, before_us = schema.get("prefixItems", ()), schema.get("items", True), self._spent_us
+        prefix = schema.get("prefixItems", ())
+        other = schema.get("items", True)
+        before_us = self._spent_us
         for index, item in enumerate(value):
             self.visit(prefix[index] if index < len(prefix) else other, item)
         if schema.get("uniqueItems"):  # With colliding hashes, each item is compared with half of the others.
-            self._spend((self._spent_us - before_us) * len(value) / 8)
+            items_us = self._spent_us - before_us
+            self._spend(items_us * len(value) / 8)
 
     def _spend(self, cost_us: float) -> None:
         self._spent_us += cost_us

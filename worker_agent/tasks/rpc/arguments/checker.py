@@ -55,36 +55,50 @@ class ArgumentChecker:
         deferred_users: set[str] = set()
         deadline_s = asyncio.get_running_loop().time() + BATCH_S_MAX
         for submission in submissions:
-            user, is_checked = submission.user, False
+            user = submission.user
             if outcomes:
                 await self._budget.wait()
-            started_s = time.monotonic()
-            try:
-                if not may_defer or (user not in deferred_users and spent_s[user] < USER_S_MAX):
-                    is_checked = await self._check(submission, catalog, None if may_defer else deadline_s)
-                outcomes.append(None if is_checked else SubmitOutcome(is_deferred=True))
-                if user and not is_checked:  # A user's tasks stay in order.
-                    deferred_users.add(user)
-            except CoordinatorError as error:
-                outcomes.append(SubmitOutcome(error=encode_error(error)))
-            spent_s[user] += (elapsed_s := time.monotonic() - started_s)
-            if split_reference(submission.arguments):  # The router allows extra time for these.
-                deadline_s += elapsed_s
+            if may_defer and (user in deferred_users or spent_s[user] >= USER_S_MAX):
+                outcome: SubmitOutcome | None = SubmitOutcome(is_deferred=True)
+            else:
+                started_s = time.monotonic()
+                try:
+                    is_valid = await self._check(submission, catalog, deadline_s=None if may_defer else deadline_s)
+                    outcome = None if is_valid else SubmitOutcome(is_deferred=True)
+                except CoordinatorError as error:
+                    outcome = SubmitOutcome(error=encode_error(error))
+                elapsed_s = time.monotonic() - started_s
+                spent_s[user] += elapsed_s
+                if split_reference(submission.arguments):  # The router allows extra time for these.
+                    deadline_s += elapsed_s
+            if user and outcome is not None and outcome.is_deferred:  # A user's tasks stay in order.
+                deferred_users.add(user)
+            outcomes.append(outcome)
         return outcomes
 
     async def _check(self, submission: TaskSubmission, catalog: Catalog, deadline_s: float | None) -> bool:
         """Return True for valid arguments, or False if they are costly and there is no deadline to wait for."""
-        definition, text = submitted_definition(submission, catalog), submission.arguments or "{}"
-        name, schema = definition.name, definition.arguments_schema
+        definition = submitted_definition(submission, catalog)
+        name = definition.name
+        schema = definition.arguments_schema
+        text = submission.arguments or "{}"
         large = split_reference(text)
-        size = large[1].size_bytes if large else len(text.encode())
-        if size > VALUE_BYTES_MAX and not submission.is_committed:
+        if large:
+            _before, reference, _after = large
+            size_bytes = reference.size_bytes
+        else:
+            size_bytes = len(text.encode())
+        if size_bytes > VALUE_BYTES_MAX and not submission.is_committed:
             raise PayloadTooLarge(
-                f"the arguments of {name} have {size} bytes, over the limit of {VALUE_BYTES_MAX}; "
+                f"the arguments of {name} have {size_bytes} bytes, over the limit of {VALUE_BYTES_MAX}; "
                 "store the data as a blob and pass its name"
             )
-        if not large and size > ROW_INLINE_BYTES_MAX:
-            raise PayloadTooLarge(f"the arguments of {name} have {size} bytes; upload them and send the reference")
+        if not large and size_bytes > ROW_INLINE_BYTES_MAX:
+            raise PayloadTooLarge(
+                f"the arguments of {name} have {size_bytes} bytes; upload them and send the reference"
+            )
+
+        # The estimate holds only for the engine without backtracking, which cannot compile every pattern.
         if not large and is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
             problem = find_problem(schema, text, may_backtrack=False)
         elif deadline_s is None:

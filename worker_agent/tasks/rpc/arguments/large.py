@@ -38,20 +38,27 @@ class LargeArguments:
         `found` is the result of `split_reference`. The blob must be the submission's user's, so a caller cannot use
         another's.
         """
-        store, (before, reference, after) = self._blobs_of(submission.user), found
+        store = self._blobs_of(submission.user)
+        before, reference, after = found
+        generation = submission.generation if submission.HasField("generation") else None
         try:
             # First, so that a shard that is down fails here and not while the others wait for the lock.
-            await store.hold(reference, generation=submission.generation if submission.HasField("generation") else None)
+            await store.hold(reference, generation=generation)
             async with self._fair_lock.hold(submission.user):
-                parts: list[bytes] = []
-                for start in range(0, reference.parts, WINDOW):
-                    indexes = range(start, min(start + WINDOW, reference.parts))
-                    parts += await asyncio.gather(*(store.read_part(reference.id, index) for index in indexes))
-                text = CompressedText(before, reference, parts, after)
-                if problem := await self._process.find_problem(schema, text, reference.size_bytes):
-                    return problem
-                del parts, text
+                text = CompressedText(before, reference, await _read_parts(store, reference), after)
+                problem = await self._process.find_problem(schema, text, reference.size_bytes)
+                del text  # Before the next check reads its parts.
+            if problem:
+                return problem
             await store.hold(reference, BlobHolder(task_id=submission.id))
         except Refused as error:
             raise InvalidArguments(f"cannot read the arguments of {submission.name}: {error}") from None
         return ""
+
+
+async def _read_parts(store: RemoteBlobs, reference: Reference) -> list[bytes]:
+    parts: list[bytes] = []
+    for start in range(0, reference.parts, WINDOW):
+        indexes = range(start, min(start + WINDOW, reference.parts))
+        parts += await asyncio.gather(*(store.read_part(reference.id, index) for index in indexes))
+    return parts

@@ -32,9 +32,10 @@ class CheckerProcess:
     async def find_problem(self, arguments_schema: str, text: str | schema.CompressedText, size_bytes: int = 0) -> str:
         """Return why the arguments are refused, or "". Raises Overloaded if the process cannot be started."""
         loop = asyncio.get_running_loop()
+        allowed_s = cpu_s_max(size_bytes)
         try:
             child = await loop.run_in_executor(self._thread, self._ensure_child)
-            limit_s = _cpu_s(child) + (allowed_s := cpu_s_max(size_bytes))
+            limit_s = _cpu_s(child) + allowed_s
         except (OSError, EOFError, psutil.Error) as error:
             raise Overloaded(f"cannot start a process to validate the arguments ({error}); try again later") from None
         answer = loop.run_in_executor(self._thread, self._exchange, child, (arguments_schema, text, allowed_s))
@@ -50,15 +51,18 @@ class CheckerProcess:
 
     async def close(self) -> None:
         """Stop the child."""
-        if child := self._child:
+        child = self._child  # The thread may clear it at any moment.
+        if child:
             child.kill()
         await asyncio.get_running_loop().run_in_executor(self._thread, self._stop_child)
 
     def _ensure_child(self) -> subprocess.Popen[bytes]:
         if self._child is None or self._child.poll() is not None:
             self._stop_child()
-            command, pipe = [sys.executable, "-P", "-m", schema.__name__], subprocess.PIPE
-            self._child = subprocess.Popen(command, stdin=pipe, stdout=pipe, env=without_secrets())
+            command = [sys.executable, "-P", "-m", schema.__name__]
+            self._child = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=without_secrets()
+            )
             assert self._child.stdout is not None
             pickle.load(self._child.stdout)  # Its imports do not count toward the limit.
         return self._child
@@ -76,7 +80,8 @@ class CheckerProcess:
         return problem
 
     def _stop_child(self) -> None:
-        child, self._child = self._child, None
+        child = self._child
+        self._child = None
         if child is not None:
             with suppress(OSError), child:
                 child.kill()
