@@ -43,14 +43,15 @@ class TaskBatcher:
         self, arguments: dict[str, Any], is_retry: bool = False, on_start: Callable[[], object] = lambda: None
     ) -> Any:
         """Add a task to the open batch and return its result. Cancelling all tasks of a batch cancels the call."""
+        # A batch with `ctx` cannot be bisected within one attempt, so its tasks are retried one by one.
         is_alone = is_retry and self._takes_context
-        if is_alone or (batch := self._open) is None:
-            batch = _Batch()
-            self._open = self._open if is_alone else batch
-            context = copy_context()
-            context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
-            batch.call = asyncio.create_task(self._call(batch), context=context)
-        batch.items.append(item := _Item(arguments, current_logs.get(), on_start))
+        if is_alone:
+            batch = self._start_batch()
+        else:
+            batch = self._open or self._start_batch()
+            self._open = batch
+        item = _Item(arguments, current_logs.get(), on_start)
+        batch.items.append(item)
         if is_alone or len(batch.items) == self._size:
             self._close(batch)
         try:
@@ -67,6 +68,13 @@ class TaskBatcher:
         if isinstance(result, Exception | Throttled):
             raise result
         return result
+
+    def _start_batch(self) -> _Batch:
+        batch = _Batch()
+        context = copy_context()
+        context.run(current_logs.set, ())  # The call does not belong to the task that happens to come first.
+        batch.call = asyncio.create_task(self._call(batch), context=context)
+        return batch
 
     def _close(self, batch: _Batch) -> None:
         batch.ready.set()
@@ -87,7 +95,8 @@ class TaskBatcher:
 
         The exception may be caused by one item, and quote it, so it must not reach the other tasks.
         """
-        if not (items := [item for item in items if item in batch.items]):
+        items = [item for item in items if item in batch.items]  # Some may have been cancelled.
+        if not items:
             return {}
         try:
             return await self._invoke(items)

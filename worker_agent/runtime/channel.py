@@ -116,7 +116,8 @@ class RuntimeChannel(FrameProtocol):
             reply.set_exception(ChannelClosed())
             reply.exception()  # As in `connection_lost`.
         else:
-            self._send(CALL, number := next(self._numbers), request, key)
+            number = next(self._numbers)
+            self._send(CALL, number, request, key)
             self._replies[number] = type(request), reply
             if is_interruptible:
                 reply.add_done_callback(lambda _: self._send(INTERRUPT, number, None) if reply.cancelled() else None)
@@ -148,10 +149,11 @@ class RuntimeChannel(FrameProtocol):
 
     def on_frame(self, frame: bytes | bytearray) -> None:
         for kind, number, key, is_json, body in _decode_frame(frame):
-            if kind <= NOTE:
-                self._on_call(number, key, body, is_json, kind == CALL)
+            if kind in (CALL, NOTE):
+                self._on_call(number, key, body, is_json=is_json, wants_reply=kind == CALL)
             elif kind == INTERRUPT:
-                if work := self._serving.get(number):
+                work = self._serving.get(number)
+                if work:
                     self.loop.call_soon(work.cancel)  # Its task may not have started yet.
             elif number in self._replies:
                 request_type, reply = self._replies[number]
@@ -163,7 +165,7 @@ class RuntimeChannel(FrameProtocol):
                     reply.set_exception(_rebuild_error(*_decoder(tuple[str, str])(body, is_json)))
                 del self._replies[number]  # Last, so that the call fails if its reply is invalid.
 
-    def _on_call(self, number: int, key: int, body: bytes, is_json: bool, wants_reply: bool) -> None:
+    def _on_call(self, number: int, key: int, body: bytes, *, is_json: bool, wants_reply: bool) -> None:
         try:
             try:
                 if is_json and self._is_strict:
@@ -210,11 +212,13 @@ class RuntimeChannel(FrameProtocol):
         self._send(RAISE, number, (type(error).__name__, _message(error)))
 
     def _send(self, kind: int, number: int, value: object, key: int = 0) -> None:
+        is_json = False
         try:
             try:
-                body, is_json = _encode(value), False
-            except (UnicodeError, OverflowError):
-                body, is_json = json.dumps(msgspec.to_builtins(value, enc_hook=_as_builtin)).encode(), True
+                body = _encode(value)
+            except (UnicodeError, OverflowError):  # MessagePack has no lone surrogates or huge integers.
+                body = json.dumps(msgspec.to_builtins(value, enc_hook=_as_builtin)).encode()
+                is_json = True
         except (TypeError, ValueError, RecursionError) as error:
             raise errors.InvalidRequest(f"cannot encode an argument as JSON: {error}") from None
         if len(body) > FRAME_BYTES_MAX // 2:
@@ -229,7 +233,8 @@ class RuntimeChannel(FrameProtocol):
 
 def resolved(result: object) -> asyncio.Future[Any]:
     """Return a future that has its result."""
-    (future := asyncio.get_running_loop().create_future()).set_result(result)
+    future = asyncio.get_running_loop().create_future()
+    future.set_result(result)
     return future
 
 

@@ -38,18 +38,30 @@ class ChildSubmitter:
     async def schedule(self, name: str, definition: ScheduleDefinition) -> None:
         """Create or replace a schedule."""
         self._check_schedule(name)
-        await self._check(
-            Submission(definition.task, definition.arguments, self._user, definition.priority, 0, 0, 0, "check", {})
+        first_run = Submission(
+            name=definition.task,
+            arguments=definition.arguments,
+            user=self._user,
+            priority=definition.priority,
+            delay_s=0,
+            deadline_s=0,
+            timeout_s=0,
+            idempotency_key="check",
+            trace_context={},
         )
+        await self._check(first_run)
         fetch = partial(self._runtime.call, ListSchedules())
         stored = json.loads(await self._replay.read("ctx.schedule", fetch, "rates") or "{}")
-        exists = dict.fromkeys(stored, "stored") | self._replay.changes.schedules
-        if not exists.get(name) and sum(map(bool, exists.values())) >= SCHEDULES_MAX:
+        changed = self._replay.changes.schedules
+        existing = {each for each in stored if each not in changed} | {each for each in changed if changed[each]}
+        if name not in existing and len(existing) >= SCHEDULES_MAX:
             raise TooManySchedules(
                 f"cannot add schedule {name!r}: a user can have {SCHEDULES_MAX} schedules; remove one first"
             )
-        if rate := runs_per_minute(data := definition.SerializeToString()):
-            check_rate(stored, changed_rates(self._replay.changes.schedules) | {name: rate})
+        data = definition.SerializeToString()
+        rate = runs_per_minute(data)
+        if rate:
+            check_rate(stored, changed_rates(changed) | {name: rate})
         self._set(name, data.hex())
 
     def unschedule(self, name: str) -> None:
@@ -78,7 +90,8 @@ class ChildSubmitter:
 
     async def release(self, task_id: str) -> None:
         """Submit an uncommitted delayed child now, because the handler is about to wait for it before any commit."""
-        if submission := self._replay.changes.children.get(task_id):
+        submission = self._replay.changes.children.get(task_id)
+        if submission:
             await self.submit(submission)
             self._replay.changes.children.pop(task_id, None)
 
@@ -103,7 +116,8 @@ class ChildSubmitter:
         schedules = self._replay.changes.schedules
         if name not in schedules and len(schedules) >= 2 * SCHEDULES_MAX:
             raise TooManySchedules(f"the task changes more than {2 * SCHEDULES_MAX} schedules; use several tasks")
-        self._grow((len(definition or "") - len(schedules.get(name) or "")) // 2)
+        added_hex_digits = len(definition or "") - len(schedules.get(name) or "")
+        self._grow(added_hex_digits // 2)
         schedules[name] = definition
 
     def _grow(self, size_bytes: int) -> None:

@@ -17,7 +17,8 @@ def patch_on_import(patches: Mapping[str, Callable[[Any], None]]) -> None:
         sys.meta_path.insert(0, _PatchingFinder())
     _patches.update(patches)
     for name, patch in patches.items():
-        if module := sys.modules.get(name):
+        module = sys.modules.get(name)
+        if module:
             patch(module)
 
 
@@ -26,7 +27,8 @@ class _PatchingFinder:
         if name not in _patches:
             return None
         specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if finder is not self)
-        if spec := next(filter(None, specs), None):
+        spec = next(filter(None, specs), None)
+        if spec:
             loader: Any = spec.loader
             execute = loader.exec_module
 

@@ -24,7 +24,9 @@ _deputy: contextvars.ContextVar[tuple[object, object]] = contextvars.ContextVar(
 def current_caller() -> object:
     """Return the current asyncio task or thread, or the caller on whose behalf it runs (see `act_for`)."""
     deputy, caller = _deputy.get()
-    return caller if deputy is (running := _running()) else running
+    running = _running()
+    # A task or thread that the deputy starts inherits the variable, but acts for itself.
+    return caller if deputy is running else running
 
 
 def act_for(caller: object) -> None:

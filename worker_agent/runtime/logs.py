@@ -30,7 +30,8 @@ class AttemptLog:
         """Send the lines that this text completes."""
         if self.is_muted:
             return
-        self.is_used, thread = True, threading.get_ident()
+        self.is_used = True
+        thread = threading.get_ident()
         *lines, rest = (self._unfinished.pop(thread, "") + text).split("\n")
         if rest:
             self._unfinished[thread] = rest[: LINE_CHARS_MAX + 1]
@@ -40,7 +41,8 @@ class AttemptLog:
 
     def flush(self) -> None:
         """Send the lines that have no newline yet."""
-        unfinished, self._unfinished = self._unfinished, {}
+        unfinished = self._unfinished
+        self._unfinished = {}
         for line in list(unfinished.values()):
             self.write(line + "\n")
 
@@ -92,5 +94,6 @@ class _RoutedBytes(io.RawIOBase):
 
 def capture_output() -> None:
     """Route this process's logging, standard output and standard error to `current_logs`."""
-    sys.stdout, sys.stderr = _RoutedStream(sys.stdout), _RoutedStream(sys.stderr)
+    sys.stdout = _RoutedStream(sys.stdout)
+    sys.stderr = _RoutedStream(sys.stderr)
     logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)

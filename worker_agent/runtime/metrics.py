@@ -76,5 +76,6 @@ class CollectionCounter:
 
     def take(self) -> int:
         """Return the number since the last call."""
-        before, self._count = self._count, gc.get_stats()[-1]["collections"]
+        before = self._count
+        self._count = gc.get_stats()[-1]["collections"]
         return self._count - before

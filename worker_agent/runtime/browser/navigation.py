@@ -80,7 +80,8 @@ class GuardedPage:
             try:
                 return await navigate(url, **options)
             except Error as error:
-                if _PROXY_ERROR not in error.message or not (failure := self._unreported.get(frame)):
+                failure = self._unreported.get(frame)
+                if _PROXY_ERROR not in error.message or not failure:
                     raise
                 # An error page that is still loading would interrupt the handler's next `goto`.
                 with contextlib.suppress(TimeoutError):
@@ -96,14 +97,16 @@ class GuardedPage:
         self._unreported.pop(frame, None)
 
     def _on_navigated(self, frame: Frame) -> None:
-        if failure := self._unreported.get(frame):
+        failure = self._unreported.get(frame)
+        if failure:
             failure.shown.set()
 
     def _on_failure(self, request: Request) -> None:
         if request.is_navigation_request() and request.failure == _PROXY_ERROR:
             url = urlsplit(request.url)  # After any redirects.
             target = (url.hostname or "", url.port or (443 if url.scheme == "https" else 80))
-            if error := self.proxy.failures.get(target):
+            error = self.proxy.failures.get(target)
+            if error:
                 self._unreported[request.frame] = _Failure(error)
 
 

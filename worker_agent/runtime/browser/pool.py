@@ -60,9 +60,10 @@ class BrowserPool:
     async def start(self) -> None:
         """Launch all browsers now instead of on first use. On failure, close the pool and raise ConfigError."""
         for browser in [self._browser(slot) for slot in range(self.settings.browsers)]:
-            if isinstance(error := await asyncio.shield(browser.launched), Exception):
+            outcome = await asyncio.shield(browser.launched)
+            if isinstance(outcome, Exception):
                 await self.close()
-                raise error
+                raise outcome
 
     async def close(self) -> None:
         """End all browsers, including those with open pages."""
@@ -74,8 +75,9 @@ class BrowserPool:
     async def forget(self, owner: str) -> None:
         """Discard an owner's contexts, with their cookies and storage."""
         for browser in list(self._running):
-            if browser.launched.done() and isinstance(sessions := browser.launched.result(), Sessions):
-                await sessions.forget(owner)
+            outcome = browser.launched.result() if browser.launched.done() else None
+            if isinstance(outcome, Sessions):
+                await outcome.forget(owner)
 
     @contextlib.asynccontextmanager
     async def page(
@@ -146,7 +148,8 @@ class BrowserPool:
 
     def _browser(self, slot: int) -> _PooledBrowser:
         """Return a slot's current browser, which may still be launching."""
-        if (browser := self._current.get(slot)) and browser.process.has_lost_driver:
+        browser = self._current.get(slot)
+        if browser and browser.process.has_lost_driver:
             self._on_death(browser)
         if slot not in self._current:
             browser = self._current[slot] = _PooledBrowser(slot, BrowserProcess(self.settings, self._network))

@@ -57,7 +57,8 @@ class Sessions:
 
     async def forget(self, owner: str) -> None:
         """Close an owner's context. One that is in use gets no more callers, and is closed like any that is idle."""
-        if (session := self._by_owner.pop(owner, None)) and session.callers:
+        session = self._by_owner.pop(owner, None)
+        if session and session.callers:
             self._by_owner = {f"forgotten {id(session)}": session, **self._by_owner}
         elif session:
             with contextlib.suppress(Exception):  # The browser has ended.
@@ -68,11 +69,13 @@ class Sessions:
         """Open a page in the owner's context. After any exception, the browser must be replaced."""
         session = self._by_owner.pop(owner, None)
         if session is None or session.closed.is_set():
-            session, self._unused = self._unused or self._new_session(), None
+            session = self._unused or self._new_session()
+            self._unused = None
         self._by_owner[owner] = session
         session.callers += 1
         session.visits += 1
-        blank, session.blank_page = session.blank_page, None
+        blank = session.blank_page
+        session.blank_page = None
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             page = await (blank or _new_page(session))
             await _block(page, block)
@@ -89,7 +92,8 @@ class Sessions:
                 await each.close()
 
     def _new_session(self) -> _Session:
-        proxy, closed = Proxy(self._network), asyncio.Event()
+        proxy = Proxy(self._network)
+        closed = asyncio.Event()
 
         async def close_proxy() -> None:
             try:

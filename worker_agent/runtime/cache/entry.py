@@ -33,7 +33,8 @@ class CachedValue(NamedTuple):
     @staticmethod
     def unpack(packed: bytes) -> CachedValue | None:
         """Return the entry, or None if the data is corrupt."""
-        checksum, data = packed[:_CHECKSUM_BYTES], packed[_CHECKSUM_BYTES:]
+        checksum = packed[:_CHECKSUM_BYTES]
+        data = packed[_CHECKSUM_BYTES:]
         if len(data) < _HEADER.size or zlib.crc32(data) != int.from_bytes(checksum):
             return None
         version, expires_ms, is_compressed = _HEADER.unpack_from(data)

@@ -29,7 +29,8 @@ def disk_path(settings: SdkSettings) -> Path:
 
 
 def _open_stores(settings: SdkSettings, is_disk_only: bool) -> dict[str, CacheStore]:
-    options, stores = settings.cache, dict[str, CacheStore]()
+    options = settings.cache
+    stores: dict[str, CacheStore] = {}
     for name, store, url in (
         ("redis", RedisStore, options.redis_url),
         ("postgres", PostgresStore, options.postgres_url),
@@ -44,7 +45,8 @@ def _open_stores(settings: SdkSettings, is_disk_only: bool) -> dict[str, CacheSt
 
 async def erase_entries(settings: SdkSettings, user: str, *, is_disk_only: bool = False) -> None:
     """Delete a user's entries from the lower tiers that this worker uses. Raises BackendUnavailable."""
-    stores, problems = await asyncio.to_thread(_open_stores, settings, is_disk_only), []  # Imports are slow.
+    stores = await asyncio.to_thread(_open_stores, settings, is_disk_only)  # Imports are slow.
+    problems = []
 
     async def erase(name: str, store: CacheStore) -> None:
         try:

@@ -129,9 +129,11 @@ class _SqlStore(ABC):
 
     def _run_blocking(self, statement: str, parameters: tuple[object, ...]) -> Any:
         try:
-            connection, is_new = self._idle.get_nowait(), False
+            connection = self._idle.get_nowait()
+            is_new = False
         except queue.Empty:
-            connection, is_new = self._connect(), True
+            connection = self._connect()
+            is_new = True
         try:
             if is_new:
                 self._prepare(connection)

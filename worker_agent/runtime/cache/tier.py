@@ -18,6 +18,7 @@ from worker_agent.runtime.cache.stores import CacheStore
 TIMEOUT_S = 2.0
 PROBE_INTERVAL_S = 0.5
 QUEUED_WRITES_MAX = 128
+_EXPIRY_BYTES = 8
 
 T = TypeVar("T")
 
@@ -60,7 +61,8 @@ class Tier:
         """Finish the queued writes and disconnect."""
         if self._writer:
             await self._writer
-        if probe := self._probe:
+        probe = self._probe
+        if probe:
             probe.cancel()
             await asyncio.wait([probe])
         with contextlib.suppress(Exception):
@@ -109,7 +111,8 @@ class UserTier:
     """One user's part of a server's `Tier`. Without the user's key, its entries can only be counted or deleted."""
 
     def __init__(self, tier: Tier, user_key: str, clock: Clock) -> None:
-        self.name, self.ttl_s = tier.name, tier.ttl_s
+        self.name = tier.name
+        self.ttl_s = tier.ttl_s
         self._tier = tier
         self._user_key = user_key
         self._clock = clock
@@ -117,7 +120,10 @@ class UserTier:
     async def get(self, key: str) -> bytes | None:
         """Return a value, unless it is forged or the server has kept it beyond its expiry."""
         data = self._cipher.decrypt(key, await self._tier.get(self._name(key)))
-        return data[8:] if data and int.from_bytes(data[:8]) > self._clock.wall_ms() else None
+        if not data:
+            return None
+        expires_ms = int.from_bytes(data[:_EXPIRY_BYTES])
+        return data[_EXPIRY_BYTES:] if expires_ms > self._clock.wall_ms() else None
 
     async def put(self, key: str, value: bytes, ttl_s: float, *, behind: bool = False) -> None:
         """See `Tier.put`."""
@@ -140,4 +146,5 @@ class UserTier:
         return key[:PREFIX_CHARS] + self._cipher.hash(key)  # An erasure finds the prefix without the key.
 
     def _encrypt(self, key: str, value: bytes, ttl_s: float) -> bytes:
-        return self._cipher.encrypt(key, (self._clock.wall_ms() + round(1000 * ttl_s)).to_bytes(8) + value)
+        expires_ms = self._clock.wall_ms() + round(1000 * ttl_s)
+        return self._cipher.encrypt(key, expires_ms.to_bytes(_EXPIRY_BYTES) + value)

@@ -96,7 +96,9 @@ class TieredCache:
     async def get(self, versions: Versions, key: str) -> str | None:
         """Return a value from the highest tier that has it."""
         text, version = await self._read_memory(versions, key)
-        if text is None and (text := await self._read_tiers(key, version)) is None:
+        if text is None:
+            text = await self._read_tiers(key, version)
+        if text is None:
             self._count("miss")
         return text
 
@@ -106,9 +108,11 @@ class TieredCache:
             text, version = await self._read_memory(versions, key)
             if text is not None:
                 return text
-            if (running := self._loads.get((key, version))) is None:
+            running = self._loads.get((key, version))
+            if running is None:
                 break
-            if (text := await asyncio.shield(running)) is not None:
+            text = await asyncio.shield(running)  # None if that load has failed.
+            if text is not None:
                 self._count("memory")
                 return text
         self._loads[key, version] = asyncio.get_running_loop().create_future()
@@ -136,7 +140,8 @@ class TieredCache:
 
     async def _read_memory(self, versions: Versions, key: str) -> tuple[str | None, int | None]:
         """Return the valid value in memory, if any, and the key's version."""
-        held, now_s = self._shared.memory.get(key), self._clock.monotonic()
+        held = self._shared.memory.get(key)
+        now_s = self._clock.monotonic()
         if held and now_s < held.trusted_until_s and held.entry.expires_ms > self._clock.wall_ms():
             self._count("memory")
             return held.entry.text, held.entry.version
@@ -145,14 +150,16 @@ class TieredCache:
         current = self._shared.memory.get(key)
         if current is None or not self._is_valid(current.entry, version):
             return None, version
-        if current is held:
+        if current is held:  # The version says nothing about an entry that arrived while it was being read.
             current.trusted_until_s = now_s + STALE_S_MAX
         self._count("memory")
         return current.entry.text, version
 
     async def _read_tiers(self, key: str, version: int | None) -> str | None:
         """Return a valid value from the lower tiers, and promote it to those above."""
-        for index, tier in enumerate(self._tiers if version is not None else ()):
+        if version is None:
+            return None
+        for index, tier in enumerate(self._tiers):
             entry = CachedValue.unpack(await tier.get(key) or b"")
             if entry and self._is_valid(entry, version):
                 await self._store(key, entry, self._tiers[:index])
@@ -167,18 +174,23 @@ class TieredCache:
             self._count("miss")
             return await load()
         backoff = Backoff(0.01, 0.25)
-        while (text := await self._read_tiers(key, version)) is None:
+        while True:
+            text = await self._read_tiers(key, version)
+            if text is not None:
+                return text
             async with self._lease(f"{key}:loading:{version}") as may_load:
-                # The previous holder may have stored the value since the last read.
-                if may_load and (text := await self._read_tiers(key, version)) is None:
+                if may_load:
+                    # The previous holder may have stored the value since the last read.
+                    text = await self._read_tiers(key, version)
+                    if text is not None:
+                        return text
                     self._count("miss")
                     text = await load()
-                    if (await versions.cache_version(key))[0] == version:
+                    current_version, _ = await versions.cache_version(key)
+                    if current_version == version:  # Otherwise it would overwrite a newer entry.
                         await self._store(key, self._entry(text, version, ttl_s), self._tiers)
-            if text is not None:
-                break
+                    return text
             await asyncio.sleep(backoff.next_s())
-        return text
 
     @asynccontextmanager
     async def _lease(self, name: str) -> AsyncIterator[bool]:
@@ -187,10 +199,12 @@ class TieredCache:
         The lease only saves work, so it needs no fencing, and a load goes ahead if all tiers are down.
         """
         for tier in self._tiers:
-            if (is_held := await tier.lock(name, LOAD_LEASE_S)) is not None:
+            is_held = await tier.lock(name, LOAD_LEASE_S)
+            if is_held is not None:
                 break
         if not is_held:
-            yield is_held is None
+            are_all_down = is_held is None
+            yield are_all_down
             return
 
         async def renew() -> None:
@@ -218,7 +232,8 @@ class TieredCache:
         self._remember(key, _MemoryEntry(entry.capped(now_ms, self._settings.memory_ttl_s)))
         for tier in tiers:
             capped = entry.capped(now_ms, tier.ttl_s)
-            if (ttl_s := (capped.expires_ms - now_ms) / 1000) > 0:
+            ttl_s = (capped.expires_ms - now_ms) / 1000
+            if ttl_s > 0:
                 data = capped.pack(self._shared.tuning.compress and tier.name != "disk")
                 await tier.put(key, data, ttl_s, behind=self._shared.tuning.write_behind)
 
@@ -236,7 +251,8 @@ class TieredCache:
         self._shared.tuning = tuning
         size = self._settings.memory_entries_max * max(1, self._shared.tuning.memory_factor)
         if size != self._shared.memory.maxsize:
-            old, self._shared.memory = self._shared.memory, LRUCache(size, _weight)
+            old = self._shared.memory
+            self._shared.memory = LRUCache(size, _weight)
             while old:
                 self._remember(*old.popitem())
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import partial
 from itertools import combinations, product, starmap
@@ -34,8 +34,10 @@ def nodes(schema: Any) -> Iterator[dict[str, Any]]:
         for each in schema:
             yield from nodes(each)
     elif type(schema) is dict:
-        if isinstance(kind := schema.get("type"), str):
+        kind = schema.get("type")
+        if isinstance(kind, str):
             yield schema
+        # A default value is the app's data, which may look like a schema.
         yield from nodes([each for key, each in schema.items() if not kind == key == "default"])
 
 
@@ -49,10 +51,16 @@ def field_paths(node: dict[str, Any]) -> dict[str, list[list[Any]]]:
     paths = {}
     for name, each in node["fields"].items():
         alias = each.get("validation_alias", name)
-        paths[name] = [[alias]] if isinstance(alias, str) else [*alias] if isinstance(alias[0], list) else [alias]
+        if isinstance(alias, str):
+            paths[name] = [[alias]]
+        elif isinstance(alias[0], list):  # AliasChoices
+            paths[name] = list(alias)
+        else:  # AliasPath
+            paths[name] = [alias]
     taken = {path[0] for each in paths.values() for path in each}
     for name, each in node["fields"].items():
-        if (written := each.get("serialization_alias", name)) not in taken:
+        written = each.get("serialization_alias", name)
+        if written not in taken:
             paths[name].append([written])
     return paths
 
@@ -64,17 +72,21 @@ def find_ambiguity(schema: Any) -> str:
         if "val_json_bytes" not in model["config"] and any(each["type"] == "bytes" for each in nodes(model)):
             return f'the __init__ of {model["cls"].__name__} would get bytes as base64; set val_json_bytes="base64"'
     for union in (each for each in nodes(schema) if each["type"] == "union"):
-        if problem := unions.problem(unions.choices(union)):
+        problem = unions.problem(unions.choices(union))
+        if problem:
             return problem
     return ""
 
 
 @dataclass
 class _Unions:
+    """Compares the members of the unions in one core schema."""
+
     definitions: dict[str, Any]
     _overlaps: dict[tuple[type, type], bool] = field(default_factory=dict)
 
     def problem(self, members: list[Any], depth: int = 0) -> str:
+        """Describe two members that can look the same in JSON. Return "" if there are none."""
         if {each["type"] for each in members} >= {"bytes", "str"}:
             return "a value can be both bytes and str, which look the same in JSON; use one parameter or field for each"
         classes = {each["cls"]: each for each in members if _fields(each) is not None}
@@ -87,12 +99,15 @@ class _Unions:
                 )
         for key in ("items_schema", "values_schema"):  # As in `list[Approved] | list[Denied]`.
             inner = [each[key] for each in members if type(each.get(key)) is dict]
-            items = [each for item in inner for each in self.choices(item)]
-            if len(inner) > 1 and depth < _DEPTH_MAX and (problem := self.problem(items, depth + 1)):
-                return problem
+            if len(inner) > 1 and depth < _DEPTH_MAX:
+                items = [each for item in inner for each in self.choices(item)]
+                problem = self.problem(items, depth + 1)
+                if problem:
+                    return problem
         return ""
 
     def choices(self, node: Any, seen: tuple[str, ...] = ()) -> list[Any]:
+        """Return the alternatives of a schema, with nested unions, references and literals spread out."""
         match node:
             case (inner, _) | {"type": "default", "schema": inner} | {"type": "json-or-python", "json_schema": inner}:
                 return self.choices(inner, seen)
@@ -110,20 +125,32 @@ class _Unions:
         """Return whether some value of `second` has JSON that `first` takes whole, and as it is."""
         if first == second or "any" in (first["type"], second["type"]):
             return True
-        taken, given = _fields(first), _fields(second)
+        taken = _fields(first)
+        given = _fields(second)
         if taken is None or given is None:
-            kinds = _json_kind(first), _json_kind(second)
+            kind = _json_kind(first)
+            if not kind or kind != _json_kind(second):
+                return False
             # Constraints and validators may tell two types apart. `check_round_trip` finds out when they do not.
-            return kinds[0] == kinds[1] != "" and (_is_open(first) or (_is_open(second) and "value" not in first))
-        if (pair := (first["cls"], second["cls"])) not in self._overlaps:
+            return _is_open(first) or (_is_open(second) and "value" not in first)
+        pair = (first["cls"], second["cls"])
+        if pair not in self._overlaps:
             self._overlaps[pair] = False  # Ends a recursion.
-            self._overlaps[pair] = given.keys() <= taken.keys() and all(
-                any(starmap(self._overlap, product(self.choices(each), self.choices(given[name]))))
-                if name in given
-                else each["type"] == "default"
-                for name, each in taken.items()
-            )
+            self._overlaps[pair] = self._fields_overlap(taken, given)
         return self._overlaps[pair]
+
+    def _fields_overlap(self, taken: dict[str, Any], given: dict[str, Any]) -> bool:
+        if not given.keys() <= taken.keys():
+            return False
+        for name, schema in taken.items():
+            if name in given:
+                pairs = product(self.choices(schema), self.choices(given[name]))
+                fits = any(starmap(self._overlap, pairs))
+            else:
+                fits = schema["type"] == "default"
+            if not fits:
+                return False
+        return True
 
 
 def _is_installed(kind: type) -> bool:
@@ -156,9 +183,11 @@ def check_renames(stored: Any, restored: Any) -> None:
         for pair in zip(stored, restored, strict=False):
             check_renames(*pair)
     elif isinstance(stored, dict) and isinstance(restored, dict):
-        gained, lost = {key: value for key, value in restored.items() if key not in stored}, []
+        gained = {key: value for key, value in restored.items() if key not in stored}
+        lost = []
         for key in sorted(stored.keys() - restored.keys()):
-            if aliases := [name for name, value in gained.items() if value == stored[key]]:
+            aliases = [name for name, value in gained.items() if value == stored[key]]
+            if aliases:  # The value has only moved to its field's new name.
                 del gained[aliases[0]]
             else:
                 lost.append(key)
@@ -195,7 +224,8 @@ def _closed(node: dict[str, Any], derived: set[str]) -> Any:
 
     def drop_computed(parts: tuple[Any, dict[str, Any], set[str]]) -> Any:
         values, extra, given = parts
-        if unknown := extra.keys() - computed:
+        unknown = extra.keys() - computed
+        if unknown:
             raise PydanticCustomError("extra_forbidden", "unknown field {name}", {"name": f"{min(unknown)!r:.100}"})
         return values, None, given - computed
 
@@ -229,39 +259,65 @@ def _class_of(value: Any) -> type | None:
 
 
 def _compare(value: Any, restored: Any) -> None:
-    pairs: Iterable[tuple[Any, Any]] = ()
-    if (sent := _class_of(value)) and (read := _class_of(restored)):
-        # By name, because a script that is also imported has each class twice.
-        is_refined = issubclass(read, sent) and _is_installed(read)
-        if sent.__qualname__ != read.__qualname__ and not is_refined:
-            raise ValueError(
-                f"{sent.__name__} would be read as {read.__name__}; name {sent.__name__} in the annotation, and in a "
-                f'union give each class a field such as `kind: Literal["{sent.__name__.lower()}"]`'
-            )
-        for name in (each.name for each in fields(sent) if not each.init) if is_dataclass(sent) else ():
-            if getattr(value, name, None) != getattr(restored, name, None):
-                raise ValueError(f"{sent.__name__}.{name} would lose its value; remove `init=False` from the field")
-        names = sent.model_fields if issubclass(sent, BaseModel) else [each.name for each in fields(value)]
-        for name in names:
-            before, after = getattr(value, name, None), getattr(restored, name, None)
-            _compare(before, after)
-            # The last test lets a model leave out or mask a field.
-            is_changed = not _has_object(before) and before != after and _plain(before) != _plain(after)
-            if is_changed and _plain(value) != _plain(restored):
+    """Raise ValueError if an object anywhere in a value has come back as something else."""
+    sent = _class_of(value)
+    read = _class_of(restored)
+    if sent and read:
+        _compare_classes(sent, read)
+        _compare_fields(sent, value, restored)
+    else:
+        for item, restored_item in _paired_items(value, restored):
+            _compare(item, restored_item)
+
+
+def _compare_classes(sent: type, read: type) -> None:
+    is_refined = issubclass(read, sent) and _is_installed(read)
+    # By name, because a script that is also imported has each class twice.
+    if sent.__qualname__ != read.__qualname__ and not is_refined:
+        raise ValueError(
+            f"{sent.__name__} would be read as {read.__name__}; name {sent.__name__} in the annotation, and in a "
+            f'union give each class a field such as `kind: Literal["{sent.__name__.lower()}"]`'
+        )
+
+
+def _compare_fields(kind: type, value: Any, restored: Any) -> None:
+    if is_dataclass(kind):
+        for each in fields(kind):
+            if not each.init and getattr(value, each.name, None) != getattr(restored, each.name, None):
                 raise ValueError(
-                    f"{sent.__name__}.{name} would be read as another value; its validators run again on each read, "
-                    "and must keep a valid value as it is"
+                    f"{kind.__name__}.{each.name} would lose its value; remove `init=False` from the field"
                 )
-    elif isinstance(value, Mapping) and isinstance(restored, Mapping):
-        pairs = ((each, restored.get(key)) for key, each in value.items())
-    elif isinstance(value, Mapping) and _class_of(restored):
-        pairs = ((each, getattr(restored, str(key), None)) for key, each in value.items())
-    elif isinstance(value, _COLLECTIONS) and isinstance(restored, _COLLECTIONS) and len(value) == len(restored):
-        pairs = zip(value, restored, strict=True)
-        if isinstance(value, Set) or isinstance(restored, Set):
-            pairs = zip(
-                *(sorted(each, key=lambda item: type(item).__name__) for each in (value, restored)), strict=True
+    names = kind.model_fields if issubclass(kind, BaseModel) else [each.name for each in fields(value)]
+    for name in names:
+        before = getattr(value, name, None)
+        after = getattr(restored, name, None)
+        _compare(before, after)
+        is_changed = not _has_object(before) and before != after and _plain(before) != _plain(after)
+        # A model may leave out or mask a field on purpose. The whole object then has the same JSON as before.
+        if is_changed and _plain(value) != _plain(restored):
+            raise ValueError(
+                f"{kind.__name__}.{name} would be read as another value; its validators run again on each read, "
+                "and must keep a valid value as it is"
             )
-            pairs = (pair for pair in pairs if type(pair[0]) is not type(pair[1]))
-    for pair in pairs:
-        _compare(*pair)
+
+
+def _paired_items(value: Any, restored: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each item of a container together with what it has become."""
+    if isinstance(value, Mapping) and isinstance(restored, Mapping):
+        for key, item in value.items():
+            yield item, restored.get(key)
+    elif isinstance(value, Mapping) and _class_of(restored):
+        for key, item in value.items():
+            yield item, getattr(restored, str(key), None)
+    elif isinstance(value, _COLLECTIONS) and isinstance(restored, _COLLECTIONS) and len(value) == len(restored):
+        if not isinstance(value, Set) and not isinstance(restored, Set):
+            yield from zip(value, restored, strict=True)
+            return
+        # The items of a set cannot be paired, so look only for a class that has become another.
+        for item, restored_item in zip(_by_class(value), _by_class(restored), strict=True):
+            if type(item) is not type(restored_item):
+                yield item, restored_item
+
+
+def _by_class(items: Collection[Any]) -> list[Any]:
+    return sorted(items, key=lambda item: type(item).__name__)

@@ -56,13 +56,17 @@ async def store_changes(runtime: Runtime, changes: Changes) -> bool:
     large = {key: text for key, text in changes.writes.items() if text and is_large(text, ROW_INLINE_BYTES_MAX)}
     for key, text in large.items():
         stored = await store_value(TaskBlobs(runtime, is_temporary=True), text)
-        if changes.writes[key] is text:
+        if changes.writes[key] is text:  # Otherwise another branch has written the key meanwhile.
             changes.writes[key] = stored
     return bool(large)
 
 
 async def is_same_value(runtime: Runtime, first: str | None, second: str | None) -> bool:
     """Return whether two state values are equal. A replay has the text of a write that was committed as a reference."""
-    if first == second or not first or not second or bool(parse_reference(first)) == bool(parse_reference(second)):
-        return first == second
+    if first == second:
+        return True
+    if not first or not second:
+        return False
+    if bool(parse_reference(first)) == bool(parse_reference(second)):
+        return False  # Only a text and a reference can differ and still be the same value.
     return await load_value(TaskBlobs(runtime), first) == await load_value(TaskBlobs(runtime), second)

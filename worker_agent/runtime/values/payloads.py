@@ -126,7 +126,8 @@ class ResultType(NamedTuple):
     def read(cls, function: Callable[..., Any]) -> ResultType:
         """Like `of`, without a cache."""
         try:
-            hash(hint := _return_hint(function))
+            hint = _return_hint(function)
+            hash(hint)  # Its decoder is cached.
         except (NameError, AttributeError, TypeError, SyntaxError):
             hint = object  # The type is unusable, so only plain JSON and models pass `store`.
         return cls(partial(_decode_result, hint), hint is not Any, keeps_models=True)
@@ -197,7 +198,8 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
     except (NameError, TypeError, pydantic.PydanticUserError) as error:
         reason = str(error).splitlines()[0].partition(". ")[0]
         raise InvalidRequest(f"cannot restore the return type of task {name!r} ({reason}); {advice}") from None
-    if problem := _ambiguity(hint):
+    problem = _ambiguity(hint)
+    if problem:
         raise InvalidRequest(f"cannot restore the return type of task {name!r}: {problem}")
 
     def restore(text: str) -> Any:

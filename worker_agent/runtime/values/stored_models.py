@@ -11,7 +11,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -21,7 +21,20 @@ PREFIX = '{"$models":'
 _SCALARS = frozenset({str, int, float, bool, type(None)})
 
 Shape = Any
-"""None for plain JSON. For a list or a dict, a dict of its items' shapes. For a model, a list: see `_pack_model`."""
+"""None for plain JSON. For a list or a dict, a dict of its items' shapes. For a model, a `_ModelShape` as a list,
+or only its first item if the model has to be validated."""
+
+
+class _ModelShape(NamedTuple):
+    """What it takes to rebuild a model without validation."""
+
+    class_name: str
+    field_shapes: Shape
+    given: list[str]
+    """Its `model_fields_set`."""
+    extra: list[str]
+    absent: list[str]
+    """The fields that were deleted from the object, as LiteLLM does with empty ones."""
 
 
 def models_in(value: object) -> Iterator[BaseModel]:
@@ -49,10 +62,11 @@ def unpack(text: str, decoder: Callable[[Any], Callable[[str], Any]]) -> Any:
                 index = int(key) if isinstance(plain, list) else key
                 plain[index] = restore(plain[index], inner)
         elif shape and len(shape) == 1:
-            return decoder(_find_class(shape[0]))(to_json(plain))
+            (class_name,) = shape
+            return decoder(_find_class(class_name))(to_json(plain))
         elif shape:
-            name, inner, *names = shape
-            return _construct(_find_class(name), restore(plain, inner), *names)
+            model_shape = _ModelShape(*shape)
+            return _construct(model_shape, restore(plain, model_shape.field_shapes))
         return plain
 
     stored = json.loads(text)
@@ -64,27 +78,42 @@ def _pack(value: Any) -> tuple[Any, Shape]:
         return value, None
     if isinstance(value, BaseModel):
         return _pack_model(value)
-    parts = {key: _pack(item) for key, item in (value.items() if isinstance(value, dict) else enumerate(value))}
-    plain = {key: part for key, (part, _) in parts.items()}
-    shape = {str(key): inner for key, (_, inner) in parts.items() if inner}
-    return plain if isinstance(value, dict) else list(plain.values()), shape
+    plain = {}
+    shape = {}
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        plain[key], item_shape = _pack(item)
+        if item_shape:
+            shape[str(key)] = item_shape
+    if isinstance(value, dict):
+        return plain, shape
+    return list(plain.values()), shape
 
 
 def _pack_model(model: BaseModel) -> tuple[Any, Shape]:
-    kind, extra = type(model), model.__pydantic_extra__ or {}
+    kind = type(model)
     name = _class_name(kind.__pydantic_generic_metadata__["origin"] or kind)  # A replay may lack `Reply[City]`.
-    # An excluded field may be a secret. In an SDK's reply, which allows extra fields, it is the parsed answer.
-    fields, is_open = kind.model_fields, model.model_extra is not None
-    values = extra | {
-        key: value
-        for key, value in vars(model).items()
-        if (is_open or not fields[key].exclude if key in fields else type(value) in _SCALARS)  # Such as `_request_id`.
-    }
+    fields = kind.model_fields
+    extra = model.__pydantic_extra__ or {}
+    values = dict(extra)
+    for key, value in vars(model).items():
+        if key in fields:
+            # An excluded field may be a secret. In an SDK's reply, which allows extra fields, it is the parsed answer.
+            is_kept = not fields[key].exclude or model.model_extra is not None
+        else:
+            is_kept = type(value) in _SCALARS  # Such as `_request_id`.
+        if is_kept:
+            values[key] = value
     if not _is_exact(values):  # Only validation brings back a date or an enum.
         return model, [name]
-    plain, inner = _pack(values)
-    absent = [key for key in fields if key not in vars(model)]  # LiteLLM deletes empty fields.
-    return plain, [name, inner, sorted(model.model_fields_set), list(extra), absent]
+    plain, field_shapes = _pack(values)
+    shape = _ModelShape(
+        class_name=name,
+        field_shapes=field_shapes,
+        given=sorted(model.model_fields_set),
+        extra=list(extra),
+        absent=[key for key in fields if key not in vars(model)],
+    )
+    return plain, list(shape)
 
 
 def _is_exact(value: object) -> bool:
@@ -96,24 +125,25 @@ def _is_exact(value: object) -> bool:
     return type(value) in _SCALARS or isinstance(value, BaseModel)
 
 
-def _construct(
-    kind: type[BaseModel], values: dict[str, Any], given: list[str], extra: list[str], absent: list[str]
-) -> BaseModel:
-    fields, others = kind.model_fields, {key: values.pop(key) for key in extra}
-    unknown = [key for key in values if key not in fields and key in given]
+def _construct(shape: _ModelShape, values: dict[str, Any]) -> BaseModel:
+    kind = _find_class(shape.class_name)
+    fields = kind.model_fields
+    extra_values = {key: values.pop(key) for key in shape.extra}
+    removed = {key for key in values if key not in fields and key in shape.given}
     for key, field in fields.items():
-        if (
-            key not in values and key not in absent and (field.is_required() or unknown)
-        ):  # A renamed field must not take its default.
+        is_new = key not in values and key not in shape.absent
+        # If another field is gone, this one may be its new name, and must not take its default.
+        if is_new and (field.is_required() or removed):
             raise ValueError(f"{kind.__name__} was stored without its field {key!r}")
-    values = {key: value for key, value in values.items() if key not in unknown}
+    values = {key: value for key, value in values.items() if key not in removed}
     # The SDKs override this method with one that would convert the values again.
-    model: BaseModel = vars(BaseModel)["model_construct"].__func__(kind, set(given) - set(unknown), **values)
+    construct = vars(BaseModel)["model_construct"].__func__
+    model: BaseModel = construct(kind, set(shape.given) - removed, **values)
     vars(model).update(values)
-    for key in absent:
+    for key in shape.absent:
         vars(model).pop(key, None)
     if model.__pydantic_extra__ is not None:
-        object.__setattr__(model, "__pydantic_extra__", others)
+        object.__setattr__(model, "__pydantic_extra__", extra_values)
     return model
 
 
@@ -125,7 +155,8 @@ def _find_class(name: str) -> type[BaseModel]:
     classes = [BaseModel]
     for each in classes:  # Also those that a function or another class defines.
         classes.extend(each.__subclasses__())
-    if not (found := [each for each in classes if _class_name(each) == name]):
+    found = [each for each in classes if _class_name(each) == name]
+    if not found:
         raise ValueError(f"the class {name} is not loaded; import it at the top of the app's module")
     return found[-1]
 

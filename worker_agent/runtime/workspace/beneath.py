@@ -69,11 +69,13 @@ class Directory:
         """Open a directory in it."""
         path = os.path.join(self.path, name)
         if sys.platform == "win32":
-            if not stat.S_ISDIR((status := self.status(name)).st_mode) or status.st_reparse_tag:
+            status = self.status(name)
+            if not stat.S_ISDIR(status.st_mode) or status.st_reparse_tag:
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), name)
             return Directory(path)
         descriptor = self._open(name, os.O_RDONLY | os.O_DIRECTORY, 0o700)
-        if (mode := os.fstat(descriptor).st_mode) & 0o700 != 0o700:
+        mode = os.fstat(descriptor).st_mode
+        if mode & 0o700 != 0o700:
             os.fchmod(descriptor, mode & 0o777 | 0o700)
         return Directory(path, descriptor)
 
@@ -82,7 +84,8 @@ class Directory:
         """Open a regular file in it."""
         descriptor = self._open(name, flags, 0o600 if flags & (os.O_RDWR | os.O_WRONLY) else 0o400)
         try:
-            if stat.S_ISDIR(mode := os.fstat(descriptor).st_mode):
+            mode = os.fstat(descriptor).st_mode
+            if stat.S_ISDIR(mode):
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
             if not stat.S_ISREG(mode):
                 raise OSError(errno.ENXIO, "Not a regular file", name)
@@ -141,9 +144,11 @@ def list_directory(root: str, path: str) -> list[FileInfo]:
 
 def _describe(name: str, status: os.stat_result) -> FileInfo:
     name = os.fsencode(name).decode(errors="replace")
-    if stat.S_ISREG(mode := status.st_mode):
+    if stat.S_ISREG(status.st_mode):
         return FileInfo(name, "file", status.st_size)
-    return FileInfo(name, "directory" if stat.S_ISDIR(mode) else "link" if stat.S_ISLNK(mode) else "other", 0)
+    if stat.S_ISDIR(status.st_mode):
+        return FileInfo(name, "directory", 0)
+    return FileInfo(name, "link" if stat.S_ISLNK(status.st_mode) else "other", 0)
 
 
 def delete_entry(root: str, path: str) -> None:
@@ -158,22 +163,30 @@ def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = Tru
     """Yield the directory and the name that a path leads to, as a program would see it. Errors name `path`."""
     trail = [open_root(root)]
     try:
-        names, links = _names(path), 0
+        names = _names(path)
+        links = 0
         while names:
             if len(names) + len(trail) > 2 * DEPTH_MAX:
                 raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
-            name, directory = names.pop(0), trail[-1]
+            name = names.pop(0)
+            directory = trail[-1]
+            if name == ".":
+                continue
             if name == "..":
                 if len(trail) == 1:
                     raise _outside()
                 trail.pop().close()
-            elif name != "." and (names or follows) and (target := _target(directory, name)):
-                if (links := links + 1) > SYMLINKS_MAX:
+                continue
+            # `follows` concerns only the last name.
+            target = _target(directory, name) if names or follows else ""
+            if target:
+                links += 1
+                if links > SYMLINKS_MAX:
                     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
                 names = _names(target) + names
                 while posixpath.isabs(target) and len(trail) > 1:
                     trail.pop().close()
-            elif name != "." and names:
+            elif names:
                 with suppress(FileExistsError):
                     if creates:
                         os.mkdir(directory.entry(name), 0o755, dir_fd=directory.descriptor)
@@ -189,8 +202,10 @@ def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = Tru
 def _names(path: str) -> list[str]:
     """Split a path. An absolute one must be in the workspace, and becomes relative to that."""
     names = [name for name in path.split("/") if name]
-    if posixpath.isabs(path) and f"/{names.pop(0) if names else ''}" != WORKSPACE:
-        raise _outside()
+    if posixpath.isabs(path):
+        if not names or f"/{names[0]}" != WORKSPACE:
+            raise _outside()
+        del names[0]
     return names or ["."]
 
 

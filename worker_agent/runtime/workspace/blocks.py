@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -97,7 +97,8 @@ class Blocks:
                         yield session
                 except BaseException as error:
                     # A full disk explains what was raised about a killed program, but must not hide a cancellation.
-                    with suppress(*() if isinstance(error, Exception) else [WorkspaceTooLarge]):
+                    is_cancellation = not isinstance(error, Exception)
+                    with suppress(WorkspaceTooLarge) if is_cancellation else nullcontext():
                         await to_end(session.programs.close())
                     raise
                 finally:
@@ -109,21 +110,24 @@ class Blocks:
     @asynccontextmanager
     async def _borrow(self, is_path: bool, hosts: list[HostRule] | None) -> AsyncIterator[_Session]:
         replay = self._replay
-        if (root := replay.changes.writes.get(WORKSPACE_KEY)) is None:
+        root = replay.changes.writes.get(WORKSPACE_KEY)
+        if root is None:  # No earlier block has left an uncommitted version.
             fetch = partial(self._runtime.call, ReadState(WORKSPACE_KEY))
-            root = self._origin = await replay.read(WORKSPACE_KEY, fetch) or ""
-        async with borrow(self._runtime, self._resources, self._user, root, is_path, hosts) as session:
+            root = await replay.read(WORKSPACE_KEY, fetch) or ""
+            self._origin = root
+        async with borrow(self._runtime, self._resources, self._user, root, is_path=is_path, hosts=hosts) as session:
             session.origin = self._origin
             yield session
 
     async def _write(self, session: _Session, label: str) -> None:
         replay = self._replay
-        if replay.is_behind and (recorded := await replay.recall(label)):  # This block was committed before a wait.
+        recorded = await replay.recall(label) if replay.is_behind else None
+        if recorded:  # This block was committed before a wait.
             (root,) = recorded
         else:
-            base, new = session.base, await session.finish()
-            root = None if new is base else new.root
-            replay.copies[label] = [root]
+            new = await session.finish()
+            root = None if new is session.base else new.root
+            replay.copies[label] = [root]  # In a list, because None would look like no record.
         if root is not None:
             add_write(replay.changes, WORKSPACE_KEY, root)
 
@@ -140,9 +144,12 @@ async def borrow(
 ) -> AsyncIterator[_Session]:
     """Restore a version in a local copy. Only a copy that `is_kept` comes from the cache and goes back to it."""
     copies = resources.get(Copies)
-    store, settings = TaskBlobs(runtime, is_temporary=True), resources.settings.workspace
+    store = TaskBlobs(runtime, is_temporary=True)
+    settings = resources.settings.workspace
+    # An earlier task may have left the cached copy unusable. Then try again with an empty one.
     for is_new in (False, True) if is_kept else (True,):
-        copy, session = await copies.lend(user, is_new=is_new), None
+        copy = await copies.lend(user, is_new=is_new)
+        session = None
         copy.tree.begin(is_exposed=is_path)
         try:
             base = await transfer.load(store, root, [copy.manifest])
@@ -150,7 +157,8 @@ async def borrow(
             limits = Limits(max(settings.bytes_max, base.size_bytes), max(settings.files_max, len(base.entries)))
             try:
                 listing = await in_own_thread(copy.tree.scan, limits)
-                await transfer.restore(store, copy.tree, listing, base, {**dict.fromkeys(listing), **base.entries})
+                wanted = dict.fromkeys(listing) | base.entries  # None removes what the version does not have.
+                await transfer.restore(store, copy.tree, listing, base, wanted)
             except (OSError, InvalidRequest):
                 if is_new:
                     raise
@@ -158,7 +166,7 @@ async def borrow(
             copy.manifest = base
             copy.tree.trust_recent()
             programs = Programs(runtime, resources.settings.sandbox, copy.tree.path, limits, hosts)
-            session = _Session(store, copy, base, root, limits, programs)
+            session = _Session(store=store, copy=copy, base=base, origin=root, limits=limits, programs=programs)
             yield session
             return
         finally:
@@ -196,7 +204,7 @@ class _Session:
     """One `async with` block. It implements `Recorder`."""
 
     def __init__(
-        self, store: TaskBlobs, copy: Copy, base: Manifest, origin: str, limits: Limits, programs: Programs
+        self, *, store: TaskBlobs, copy: Copy, base: Manifest, origin: str, limits: Limits, programs: Programs
     ) -> None:
         self.programs = programs
         self.copy = copy
@@ -228,7 +236,8 @@ class _Session:
             wanted = await self._difference(changes.befores, after)
             if changes.origin != self.origin:
                 theirs = await self._difference([changes.origin], await self._load(self.origin))
-                if path := await in_own_thread(find_conflict, wanted, theirs):
+                path = await in_own_thread(find_conflict, wanted, theirs)
+                if path:
                     raise StaleRead(
                         f"step {step!r} and another task both changed {path!r:.200} in the workspace, and this task's "
                         "changes were discarded; submit it again, or declare the tasks serial=True"
@@ -236,6 +245,7 @@ class _Session:
             # A failure enters the journal after steps that ended later.
             wanted = {path: entry for path, entry in wanted.items() if self._restored.get(path, 0) < changes.number}
             self._restored |= dict.fromkeys(wanted, changes.number)
+            # Whatever is restored needs its directories.
             wanted |= {each: after.entries[each] for path in wanted if wanted[path] for each in ancestors(path)}
             async with self.programs.frozen():
                 listing = await in_own_thread(self.copy.tree.scan, self.limits)

@@ -49,8 +49,9 @@ class Copies:
     async def lend(self, user: str, *, is_new: bool = False) -> Copy:
         """Return the user's idle copy or an empty one. Call `take_back` afterwards."""
         # A user cannot fill the disk faster than it is cleared.
-        if removals := [task for task, owner in self._removals.items() if owner == user][:-1]:
-            await asyncio.wait(removals)
+        earlier_removals = self._removals_of(user)[:-1]
+        if earlier_removals:
+            await asyncio.wait(earlier_removals)
         copy = None if is_new else self._idle.pop(user, None)
         copy = copy or Copy(user, Tree(os.path.join(self.directory, secrets.token_hex(8), "workspace")))
         self._lent.add(copy)
@@ -62,22 +63,25 @@ class Copies:
         if not listing or copy.is_erased:
             self._remove(copy)
             return
-        if other := self._idle.pop(copy.user, None):
-            self._remove(other)
+        if copy.user in self._idle:
+            self._remove(self._idle.pop(copy.user))
         self._idle[copy.user] = copy
         copy.cost_bytes = sum(FILE_COST_BYTES + status.st_size for status in listing.values())
         cost_bytes = sum(each.cost_bytes for each in self._idle.values())
         while cost_bytes > self._bytes_max:
-            self._remove(oldest := self._idle.pop(next(iter(self._idle))))
+            oldest = self._idle.pop(next(iter(self._idle)))
+            self._remove(oldest)
             cost_bytes -= oldest.cost_bytes
 
     async def forget(self, user: str) -> None:
         """Delete an erased user's copies. One that is lent goes when its task stops."""
         for copy in self._lent:
-            copy.is_erased |= copy.user == user
+            if copy.user == user:
+                copy.is_erased = True
         if user in self._idle:
             self._remove(self._idle.pop(user))
-        if removals := [task for task, owner in self._removals.items() if owner == user]:
+        removals = self._removals_of(user)
+        if removals:
             await asyncio.wait(removals)
 
     async def close(self) -> None:
@@ -85,6 +89,9 @@ class Copies:
         await asyncio.gather(*self._removals)
         self._idle.clear()
         await in_own_thread(self._remove_all)
+
+    def _removals_of(self, user: str) -> list[asyncio.Task[None]]:
+        return [task for task, owner in self._removals.items() if owner == user]
 
     def _remove(self, copy: Copy) -> None:
         # Without the handler's context, it is not one of the handler's branches.

@@ -28,7 +28,9 @@ CHUNK_BYTES = 64 << 10
 PACK_BYTES = 8 << 20
 SMALL_PACKS_MAX = 32
 """With more packs that are under a quarter full, the smallest are merged."""
-PAGE_LINES_MIN, PAGE_LINES_MEAN, PAGE_LINES_MAX = 16, 128, 1024
+PAGE_LINES_MIN = 16
+PAGE_LINES_MEAN = 128
+PAGE_LINES_MAX = 1024
 
 
 class FileEntry(NamedTuple):
@@ -76,8 +78,10 @@ def chunk_hash(data: bytes) -> str:
 
 def ancestors(path: str) -> Iterator[str]:
     """Yield the directories above a relative path, innermost first."""
-    while path := path.rpartition("/")[0]:
-        yield path
+    while "/" in path:
+        path = path.rpartition("/")[0]
+        if path:
+            yield path
 
 
 def stays_inside(path: str, target: str) -> bool:
@@ -118,7 +122,10 @@ def packs_to_rewrite(packs: Mapping[str, Reference], used: Iterable[Place]) -> s
             live[place.pack] += place.size_bytes
     wasteful = {name for name, size in live.items() if packs[name].size_bytes - size > max(size, PART_BYTES)}
     small = sorted((name for name, size in live.items() if size < PACK_BYTES // 4), key=live.__getitem__)
-    return wasteful.union(small[: -SMALL_PACKS_MAX // 2] if len(small) > SMALL_PACKS_MAX else ())
+    if len(small) <= SMALL_PACKS_MAX:
+        return wasteful
+    kept_count = SMALL_PACKS_MAX // 2
+    return wasteful.union(small[:-kept_count])
 
 
 def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) -> Iterator[bytes]:
@@ -126,7 +133,9 @@ def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) 
     page: list[tuple[Any, ...]] = []
     for path in sorted(entries):
         entry = entries[path]
-        for name, fields in ((path, entry[:-1]), *((chunk, places[chunk]) for chunk in entry.chunks)):
+        entry_fields = (entry.kind, entry.mode, entry.modified_ns, entry.size_bytes, entry.target)
+        chunk_lines = [(chunk, places[chunk]) for chunk in entry.chunks]
+        for name, fields in [(path, entry_fields), *chunk_lines]:
             page.append((name, *fields))
             is_boundary = zlib.crc32(name.encode(errors="surrogateescape")) % PAGE_LINES_MEAN == 0
             if len(page) >= (PAGE_LINES_MIN if is_boundary else PAGE_LINES_MAX):
@@ -146,7 +155,8 @@ def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Plac
     with _decoding():
         root = json.loads(data)
         _require(root["format"] == 1, "unknown format")
-        packs = {name: reference for name, text in root["packs"].items() if (reference := parse_reference(text))}
+        references = {name: parse_reference(text) for name, text in root["packs"].items()}
+        packs = {name: reference for name, reference in references.items() if reference}
         _require(all(each.size_bytes <= 2 * PACK_BYTES for each in packs.values()), "oversized pack")
         return packs, [(str(name), _place(packs, place)) for name, place in root["pages"]]
 
@@ -155,7 +165,8 @@ def decode_pages(
     pages: Iterable[bytes], packs: Mapping[str, Reference]
 ) -> tuple[dict[str, FileEntry], dict[str, Place]]:
     """Return the arguments of `encode_pages`. Raises CorruptData."""
-    entries, places = dict[str, FileEntry](), dict[str, Place]()
+    entries: dict[str, FileEntry] = {}
+    places: dict[str, Place] = {}
     lines = (line for page in pages for line in json.loads(page))
     with _decoding():
         for path, kind, mode, modified_ns, size_bytes, target in lines:

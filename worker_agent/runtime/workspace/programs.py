@@ -83,11 +83,13 @@ class Programs:
         """Copy the beginning of a program's standard error to the task's log, in whole lines."""
 
         def log(lines: bytes) -> None:
-            if text := lines.decode(errors="replace").rstrip():
+            text = lines.decode(errors="replace").rstrip()
+            if text:
                 _log.info("%s: %s", name, text)
 
         async def copy() -> None:
-            left_bytes, rest = LOGGED_BYTES_MAX, b""
+            left_bytes = LOGGED_BYTES_MAX
+            rest = b""
             try:
                 while data := await child.stderr.read(LOGGED_BYTES_MAX):
                     if left_bytes > 0:
@@ -120,7 +122,8 @@ class Programs:
 
     async def close(self) -> None:
         """Kill the programs and wait until they are gone. Raises WorkspaceTooLarge if they filled the disk."""
-        self._is_closed, problem = True, ""
+        self._is_closed = True
+        problem = ""
         try:
             if self._connecting:
                 await asyncio.gather(self._connecting, return_exceptions=True)
@@ -139,7 +142,9 @@ class Programs:
             )
 
     async def _start_sandbox(self) -> dict[str, str]:
-        environment = await self._runtime.call(StartSandbox(self.path, *(DISK_FACTOR * each for each in self._limits)))
+        bytes_max = DISK_FACTOR * self._limits.bytes_max
+        files_max = DISK_FACTOR * self._limits.files_max
+        environment = await self._runtime.call(StartSandbox(self.path, bytes_max, files_max))
         self._has_started = True
         return environment
 

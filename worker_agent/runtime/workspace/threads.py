@@ -16,7 +16,8 @@ T = TypeVar("T")
 
 async def to_end(work: Coroutine[Any, Any, T]) -> T:
     """Await a coroutine, and raise a cancellation only after it has ended."""
-    task, cancellation = asyncio.create_task(work), None
+    task = asyncio.create_task(work)
+    cancellation = None
     while not task.done():
         try:
             await asyncio.wait([task])

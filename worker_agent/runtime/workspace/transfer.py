@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import defaultdict
-from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Generator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 
 from coordinator.features.blobs import transfer
@@ -21,7 +21,8 @@ async def load(store: TaskBlobs, root: str, known: Sequence[Manifest]) -> Manife
     for each in (*known, Manifest()):
         if each.root == root:
             return each
-    if not (reference := parse_reference(root)):
+    reference = parse_reference(root)
+    if not reference:
         raise manifest.corrupt("it has no root")
     packs, order = manifest.decode_root(await transfer.download_value(store, reference))
     pages = {name: each.pages[name] for name, _ in order for each in known if name in each.pages}
@@ -48,7 +49,8 @@ async def save(store: TaskBlobs, tree: Tree, listing: Listing, known: Sequence[M
     packs = snapshot.fill_packs()
     try:
         while pack := await in_own_thread(next, packs, None):
-            snapshot.packs[pack[0]] = await transfer.upload(store, pack[1])
+            name, content = pack
+            snapshot.packs[name] = await transfer.upload(store, content)
     finally:
         packs.close()
     if snapshot.same:
@@ -65,6 +67,7 @@ class _Snapshot:
 
     def __init__(self, tree: Tree, listing: Listing, known: Sequence[Manifest]) -> None:
         self.same: Manifest | None = None
+        """The known version that equals the tree, if any."""
         self.entries: dict[str, FileEntry] = {}
         self.places: dict[str, Place] = {}
         self.packs: dict[str, Reference] = {}
@@ -73,7 +76,9 @@ class _Snapshot:
         self._tree = tree
         self._listing = listing
         self._known = known
-        self._name, self._data = secrets.token_hex(6), bytearray()
+        self._name = secrets.token_hex(6)
+        self._data = bytearray()
+        """The name and content of the pack that is being filled."""
 
     def fill_packs(self) -> Generator[tuple[str, bytes], None, None]:
         """Yield the name and content of each new pack."""
@@ -91,14 +96,11 @@ class _Snapshot:
             chunks = {chunk: self.places[chunk] for entry in self.entries.values() for chunk in entry.chunks}
             old_pages = [self.places[name] for name in self._known[-1].pages]
             rewritten = manifest.packs_to_rewrite(old_packs, [*chunks.values(), *old_pages])
-            for path, entry in self.entries.items() if rewritten else ():
-                for index, chunk in enumerate(entry.chunks):
-                    if self.places[chunk].pack in rewritten:
-                        data = self._tree.read_chunk(path, index)
-                        if chunk_hash(data) == chunk:  # Otherwise a program has just changed it, and it stays.
-                            yield from self._add(chunk, data)
+            if rewritten:
+                yield from self._move_chunks(rewritten)
         for page in manifest.encode_pages(self.entries, self.places):
-            self.order.append(name := chunk_hash(page))
+            name = chunk_hash(page)
+            self.order.append(name)
             self.pages[name] = page
             if name not in self.places or self.places[name].pack in rewritten:
                 yield from self._add(name, page)
@@ -106,12 +108,22 @@ class _Snapshot:
         if self._data:
             yield self._name, bytes(self._data)
 
+    def _move_chunks(self, rewritten: Container[str]) -> Iterator[tuple[str, bytes]]:
+        """Store the chunks of some old packs again, from the files."""
+        for path, entry in self.entries.items():
+            for index, chunk in enumerate(entry.chunks):
+                if self.places[chunk].pack in rewritten:
+                    data = self._tree.read_chunk(path, index)
+                    if chunk_hash(data) == chunk:  # Otherwise a program has just changed it, and it stays.
+                        yield from self._add(chunk, data)
+
     def _add(self, name: str, data: bytes) -> Iterator[tuple[str, bytes]]:
         self.places[name] = Place(self._name, len(self._data), len(data))
         self._data += data
         if len(self._data) >= PACK_BYTES:
             yield self._name, bytes(self._data)
-            self._name, self._data = secrets.token_hex(6), bytearray()
+            self._name = secrets.token_hex(6)
+            self._data = bytearray()
 
 
 async def _download(

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import stat
 import sys
 import time
@@ -41,8 +42,16 @@ class Limits(NamedTuple):
 
 
 class _Content(NamedTuple):
+    """The chunks that a file had when it had this signature."""
+
     signature: tuple[int, int, int, int]
     chunks: tuple[str, ...]
+    changed_ns: int
+
+
+class _OpenDirectory(NamedTuple):
+    path: str
+    directory: Directory
 
 
 class Tree:
@@ -58,15 +67,20 @@ class Tree:
         """Links that are stored, but are not on the disk."""
         self._known: dict[str, _Content] = {}
         self._recent: set[str] = set()
-        self._directory: tuple[str, Directory] | None = None
+        """The known files that were last seen while the task ran."""
+        self._open: _OpenDirectory | None = None
+        """The directory that was used last. The next path is usually in it, or beneath it."""
 
     def begin(self, *, is_exposed: bool) -> None:
         """Get ready for a new block."""
-        self.is_exposed, self._omitted = is_exposed, {}
+        self.is_exposed = is_exposed
+        self._omitted = {}
 
     def scan(self, limits: Limits) -> Listing:
         """List the tree. Raises WorkspaceTooLarge at the first entry beyond a limit."""
-        listing, size_bytes, pending = Listing(), 0, [""]
+        listing = Listing()
+        size_bytes = 0
+        pending = [""]
         os.makedirs(self.path, 0o700, exist_ok=True)
         with self.operation():
             while pending:
@@ -84,7 +98,8 @@ class Tree:
         self, listing: Listing, entries: dict[str, FileEntry], stored: Container[str]
     ) -> Iterator[tuple[str, bytes]]:
         """Fill `entries`, and yield the hash and data of every chunk that may not be among the stored ones."""
-        self.special, now_ns = [], 0
+        self.special = []
+        now_ns = 0
         for path, status in listing.items():
             if stat.S_ISDIR(status.st_mode):
                 entries[path] = FileEntry("directory", status.st_mode & 0o777 | 0o700)
@@ -93,14 +108,18 @@ class Tree:
                     self._read_link(path, entries)
             elif not stat.S_ISREG(status.st_mode):
                 self.special.append(path)
-            elif (chunks := self._unchanged(path, status)) is not None and all(each in stored for each in chunks):
-                entries[path] = _file(status, status.st_size, chunks)
             else:
+                chunks = self._unchanged(path, status)
+                if chunks is not None and all(each in stored for each in chunks):
+                    entries[path] = _file(status, status.st_size, chunks)
+                    continue
                 now_ns = now_ns or self._next_tick()
                 with _unless_gone():
                     yield from self._read_file(path, status, now_ns, entries)
+        # An omitted link stays for as long as its directory does, unless something has taken its place.
         for path, link in self._omitted.items():
-            if "/" not in path or entries.get(path.rpartition("/")[0], link).kind == "directory":
+            parent = entries.get(posixpath.dirname(path))
+            if "/" not in path or (parent and parent.kind == "directory"):
                 entries.setdefault(path, link)
 
     def read_chunk(self, path: str, index: int) -> bytes:
@@ -121,39 +140,57 @@ class Tree:
 
     def prepare(self, listing: Listing, wanted: Mapping[str, FileEntry | None]) -> tuple[Missing, list[str]]:
         """Begin to make these paths as wanted, or remove them. Return what to `write`, and the files to `finish`."""
-        missing, files, listing = defaultdict[str, list[tuple[str, int]]](list), [], dict(listing)
         omitted = {path: entry for path, entry in wanted.items() if entry and self._is_omitted(path, entry)}
         self._omitted = {path: entry for path, entry in self._omitted.items() if path not in wanted} | omitted
-        wanted = {**wanted, **dict.fromkeys(omitted)}
+        wanted = {**wanted, **dict.fromkeys(omitted)}  # They must not be on the disk.
+        missing: Missing = defaultdict(list)
+        files = []
         with self.operation():
-            doomed: dict[str, None] = {}
-            for path, status in listing.items():
-                if path.rpartition("/")[0] in doomed or (path in wanted and not self._fits(path, status, wanted[path])):
-                    doomed[path] = None
-            for path in reversed(doomed):
-                directory, name = self._locate(path)
-                remove = os.rmdir if stat.S_ISDIR(listing.pop(path).st_mode) else os.unlink
-                remove(directory.entry(name), dir_fd=directory.descriptor)
-            for path in sorted(wanted):
-                found = listing.get(path)
-                if (entry := wanted[path]) is None:
+            remaining = self._remove_obstacles(listing, wanted)
+            for path in sorted(wanted):  # A directory comes before its entries.
+                entry = wanted[path]
+                found = remaining.get(path)
+                if entry is None:
                     continue
                 if entry.kind != "file":
                     self._make(path, entry, found)
-                    continue
-                chunks = self._unchanged(path, found) if found else ()
-                if found and chunks == entry.chunks and _file(found, found.st_size, chunks or ()) == entry:
-                    continue
-                self._known.pop(path, None)
-                with self._open_file(path, os.O_RDWR | os.O_CREAT) as file:
-                    os.ftruncate(file, entry.size_bytes)
-                    if chunks is None:
-                        chunks = tuple(chunk_hash(data) for data in _chunks(file, entry.size_bytes))
-                for index, chunk in enumerate(entry.chunks):
-                    if chunks[index : index + 1] != (chunk,):
-                        missing[chunk].append((path, index * CHUNK_BYTES))
-                files.append(path)
+                elif not self._is_up_to_date(path, entry, found):
+                    self._prepare_file(path, entry, found, missing)
+                    files.append(path)
         return missing, files
+
+    def _remove_obstacles(self, listing: Listing, wanted: Mapping[str, FileEntry | None]) -> Listing:
+        """Remove what cannot become as wanted, with all that is beneath it. Return the rest."""
+        doomed = Listing()
+        remaining = Listing()
+        for path, status in listing.items():
+            is_in_doomed = path.rpartition("/")[0] in doomed
+            if is_in_doomed or (path in wanted and not self._fits(path, status, wanted[path])):
+                doomed[path] = status
+            else:
+                remaining[path] = status
+        for path, status in reversed(doomed.items()):
+            directory, name = self._locate(path)
+            remove = os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink
+            remove(directory.entry(name), dir_fd=directory.descriptor)
+        return remaining
+
+    def _is_up_to_date(self, path: str, entry: FileEntry, found: os.stat_result | None) -> bool:
+        if not found or self._unchanged(path, found) != entry.chunks:
+            return False
+        return _file(found, found.st_size, entry.chunks) == entry
+
+    def _prepare_file(self, path: str, entry: FileEntry, found: os.stat_result | None, missing: Missing) -> None:
+        """Give a file its size, and add the chunks that it lacks to `missing`."""
+        present = self._unchanged(path, found) if found else ()
+        self._known.pop(path, None)
+        with self._open_file(path, os.O_RDWR | os.O_CREAT) as file:
+            os.ftruncate(file, entry.size_bytes)
+            if present is None:
+                present = tuple(chunk_hash(data) for data in _chunks(file, entry.size_bytes))
+        for index, chunk in enumerate(entry.chunks):
+            if index >= len(present) or present[index] != chunk:
+                missing[chunk].append((path, index * CHUNK_BYTES))
 
     def write(self, chunks: Mapping[str, bytes], missing: Missing) -> None:
         """Write chunks where they are missing."""
@@ -177,7 +214,7 @@ class Tree:
                 with self._open_file(path, os.O_RDONLY) as file:
                     os.fchmod(file, entry.mode)
                     os.utime(file, ns=(entry.modified_ns, entry.modified_ns))
-                    written[path] = _Content(_signature(os.fstat(file)), entry.chunks)
+                    written[path] = _content(os.fstat(file), entry.chunks)
         now_ns = self._next_tick() if written else 0
         for path, content in written.items():
             self._remember(path, content, now_ns)
@@ -214,14 +251,16 @@ class Tree:
     ) -> Iterator[tuple[str, bytes]]:
         self._known.pop(path, None)
         with self._open_file(path, os.O_RDONLY) as file:
-            status, chunks, size_bytes = os.fstat(file), [], 0
+            status = os.fstat(file)
+            chunks = []
+            size_bytes = 0
             for data in _chunks(file, listed.st_size):  # Only this size was checked against the limit.
                 chunks.append(chunk_hash(data))
                 size_bytes += len(data)
                 yield chunks[-1], data
         entries[path] = _file(status, size_bytes, tuple(chunks))
         if size_bytes == status.st_size:
-            self._remember(path, _Content(_signature(status), entries[path].chunks), now_ns)
+            self._remember(path, _content(status, entries[path].chunks), now_ns)
 
     def _fits(self, path: str, status: os.stat_result, entry: FileEntry | None) -> bool:
         """Return whether what is at a path can become the entry without being removed first."""
@@ -240,31 +279,37 @@ class Tree:
                 os.symlink(entry.target, name, dir_fd=directory.descriptor)
             else:
                 os.mkdir(directory.entry(name), 0o700, dir_fd=directory.descriptor)
-        is_changed = entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode)
-        if is_changed and (descriptor := self._open_directory(path).descriptor) is not None:
-            os.fchmod(descriptor, entry.mode | 0o700)
+        if entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode):
+            descriptor = self._open_directory(path).descriptor
+            if descriptor is not None:  # Windows has neither descriptors of directories nor modes.
+                os.fchmod(descriptor, entry.mode | 0o700)
 
     def _unchanged(self, path: str, status: os.stat_result) -> tuple[str, ...] | None:
+        """Return a file's chunks, or None if it has to be read to find out."""
         known = self._known.get(path)
         is_plain = status.st_mode & 0o7400 == 0o400  # Otherwise its stored mode is another.
         return known.chunks if known and is_plain and known.signature == _signature(status) else None
 
     def _remember(self, path: str, content: _Content, now_ns: int) -> None:
-        if IS_POSIX and content.signature[-1] < now_ns:  # Windows has no change time.
+        if IS_POSIX and content.changed_ns < now_ns:  # Windows has no change time.
             self._known[path] = content
             self._recent.add(path)
 
     def _next_tick(self) -> int:
         """Return the file system's time, after giving it a moment to advance."""
+        parent = os.path.dirname(self.path)
 
         def now_ns() -> int:
-            os.utime(parent := os.path.dirname(self.path))
+            os.utime(parent)
             return os.stat(parent).st_ctime_ns
 
-        first_ns, deadline_s = now_ns(), time.monotonic() + TICK_S_MAX
-        while (last_ns := now_ns()) == first_ns and time.monotonic() < deadline_s:
+        first_ns = now_ns()
+        deadline_s = time.monotonic() + TICK_S_MAX
+        while True:
+            last_ns = now_ns()
+            if last_ns != first_ns or time.monotonic() >= deadline_s:
+                return last_ns
             time.sleep(0.001)
-        return last_ns
 
     def _locate(self, path: str) -> tuple[Directory, str]:
         directory, _, name = path.rpartition("/")
@@ -272,22 +317,23 @@ class Tree:
 
     def _open_directory(self, path: str) -> Directory:
         """Return a directory that lasts until the next call."""
-        if self._directory and self._directory[0] == path:
-            return self._directory[1]
-        if not self._directory or self._directory[0] not in ("", *ancestors(path)):
+        if self._open and self._open.path == path:
+            return self._open.directory
+        if not self._open or self._open.path not in ("", *ancestors(path)):
             self._close_directory()
-            self._directory = "", open_root(self.path)
-        while (current := self._directory[0]) != path:
-            name = path[len(current) :].removeprefix("/").partition("/")[0]
-            child = self._directory[1].child(name)
+            self._open = _OpenDirectory("", open_root(self.path))
+        while self._open.path != path:
+            current = self._open
+            name = path.removeprefix(current.path).removeprefix("/").partition("/")[0]
+            child = current.directory.child(name)
             self._close_directory()
-            self._directory = f"{current}/{name}" if current else name, child
-        return self._directory[1]
+            self._open = _OpenDirectory(posixpath.join(current.path, name), child)
+        return self._open.directory
 
     def _close_directory(self) -> None:
-        if self._directory:
-            self._directory[1].close()
-            self._directory = None
+        if self._open:
+            self._open.directory.close()
+            self._open = None
 
     def _open_file(self, path: str, flags: int) -> AbstractContextManager[int]:
         directory, name = self._locate(path)
@@ -301,14 +347,20 @@ def _read_at(file: int, size_bytes: int, offset: int) -> bytes:
 
 def _chunks(file: int, size_bytes: int) -> Iterator[bytes]:
     for offset in range(0, size_bytes, CHUNK_BYTES):
-        if data := _read_at(file, min(CHUNK_BYTES, size_bytes - offset), offset):
+        data = _read_at(file, min(CHUNK_BYTES, size_bytes - offset), offset)
+        if data:
             yield data
         if len(data) < CHUNK_BYTES:
             return
 
 
 def _file(status: os.stat_result, size_bytes: int, chunks: tuple[str, ...]) -> FileEntry:
-    return FileEntry("file", status.st_mode & 0o777 | 0o400, status.st_mtime_ns, size_bytes, "", chunks)
+    mode = status.st_mode & 0o777 | 0o400
+    return FileEntry("file", mode=mode, modified_ns=status.st_mtime_ns, size_bytes=size_bytes, chunks=chunks)
+
+
+def _content(status: os.stat_result, chunks: tuple[str, ...]) -> _Content:
+    return _Content(_signature(status), chunks, changed_ns=status.st_ctime_ns)
 
 
 def _signature(status: os.stat_result) -> tuple[int, int, int, int]:
@@ -317,11 +369,14 @@ def _signature(status: os.stat_result) -> tuple[int, int, int, int]:
 
 def _check(path: str, files: int, size_bytes: int, limits: Limits) -> None:
     if size_bytes > limits.bytes_max:
-        problem, advice = f"over {limits.bytes_max} bytes", "delete files or raise workspace.bytes_max"
+        problem = f"over {limits.bytes_max} bytes"
+        advice = "delete files or raise workspace.bytes_max"
     elif files > limits.files_max:
-        problem, advice = f"over {limits.files_max} files and directories", "delete some or raise workspace.files_max"
+        problem = f"over {limits.files_max} files and directories"
+        advice = "delete some or raise workspace.files_max"
     elif len(path) > DEPTH_MAX and (path.count("/") >= DEPTH_MAX or len(os.fsencode(path)) > PATH_BYTES_MAX):
-        problem, advice = f"a path of over {DEPTH_MAX} levels or {PATH_BYTES_MAX} bytes", "shorten it"
+        problem = f"a path of over {DEPTH_MAX} levels or {PATH_BYTES_MAX} bytes"
+        advice = "shorten it"
     else:
         return
     raise WorkspaceTooLarge(f"the workspace has {problem}, at {path!r:.100}; its last version is kept; {advice}")
