@@ -114,7 +114,8 @@ class World(Kernel):
     def _check_memory(self) -> None:
         for worker in self.workers.values():
             node, dispatcher = worker.owners.node, worker.owners.node.dispatcher
-            assert not any(dispatcher.resting.values()), f"{worker.id} still counts {dispatcher.resting}"
+            for resting in (pool.counts.resting for pool in dispatcher.pools.values()):
+                assert not any(resting.values()), f"{worker.id} still counts {resting}"
             assert not [name for name in dispatcher.usage() if not name.startswith("failures")], dispatcher.usage()
             for obstacles in (pool.obstacles for pool in dispatcher.pools.values()):
                 assert not any(vars(obstacles).values()), f"{worker.id} keeps {vars(obstacles)}"

@@ -27,6 +27,7 @@ from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import Rows
 from worker_agent.data.state.writes import encode_record
 from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats
 from worker_agent.tasks.executor.holder import Held, Holder, Stream
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
@@ -350,10 +351,10 @@ class Fleet:
         return self.task(task_id).attempts[-1].instance_id
 
     def stats(self) -> PoolStats:
-        return self.worker.node.dispatcher.pool(POOL).meter.stats(self.clock.wall_ms())
+        return pool_stats(self.worker.node.dispatcher.pool(POOL), self.clock.wall_ms())
 
     def metrics(self) -> dict[str, float]:
-        report = self.worker.node.dispatcher.pool(POOL).meter.samples(self.clock.monotonic(), self.clock.wall_ms())
+        report = pool_samples(self.worker.node.dispatcher.pool(POOL), self.clock.monotonic(), self.clock.wall_ms())
         return Sample.from_proto(report.samples[0], "pool").values
 
     def sweep(self, after_s: float = 0) -> None:

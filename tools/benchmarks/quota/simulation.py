@@ -25,9 +25,9 @@ from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.quotas.instance import RECHECK_S_MAX
 from worker_agent.quotas.ledger import Ledger
-from worker_agent.tasks.dispatcher.instances import Claim, Offer
+from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
+from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
 
 USERS = 50
 LOAD = 1.1
@@ -86,7 +86,7 @@ class QuotaSimulation:
         status = dispatch_pb2.InstanceStatus(slots=self.slots, health="healthy")
         offer = dispatch_pb2.PoolOffer(pool="gpt", task_names=["chat"], status=status)
         self._pool.set_offer(self._dispatcher.instance("w1"), offer)
-        self._load = self._pool.offers["w1"].load
+        self._load = self._pool.routing.offers["w1"].load
         self._occupy(0)
         for task_id, request in self._requests.items():
             user = "heavy" if rng.random() < 0.5 else f"user{rng.randrange(USERS - 1)}"
@@ -122,7 +122,7 @@ class QuotaSimulation:
         self._load.busy += change
         self._load.free = self._load.unreserved = self.slots - self._load.busy
 
-    def start(self, entry: QueueEntry, offer: Offer) -> None:
+    def start(self, entry: QueueEntry, instance_id: str) -> None:
         """Run an attempt, which first asks the ledger."""
         self._pool.move(entry, Phase.RUNNING)
         self._occupy(1)
@@ -138,7 +138,7 @@ class QuotaSimulation:
             self.throttled_attempts += 1
             result.throttle = dispatch_pb2.THROTTLE_SCOPE_USER
             result.retry_after_s = min(decision.throttle_delay_ms / 1000, RECHECK_S_MAX)
-        claim = Claim(0, entry, self._tasks[entry.id], offer.instance, self._clock.monotonic())
+        claim = Claim(0, entry, self._tasks[entry.id], self._dispatcher.instance(instance_id), self._clock.monotonic())
         duration_s = request.service_s if decision.allowed else THROTTLED_ATTEMPT_S
         self._after(duration_s, partial(self._finish, claim, result))
 

@@ -7,7 +7,7 @@ task without starting it if too little time is left and another task can use the
 A task that awaits children or is suspended needs a slot several times. If it queued each time, new tasks would take the
 slots and none would finish. So these *continuations* go first, and their slot time counts as that task's own.
 
-A prediction can be wrong, so these rules limit the harm:
+Invariant: a wrong prediction does limited harm, because of these rules:
 
 - A task that would not wait is never refused, and no slot is left free for a prediction. New run times keep arriving.
 - Run times are forgotten. Without any, every task is accepted.
@@ -23,16 +23,21 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import NamedTuple
 
+from coordinator.api.v1 import task_pb2
 from coordinator.features.tasks.model import Priority
-from worker_agent.tasks.dispatcher.queues import QueueEntry, RunTiming
+from worker_agent.tasks.dispatcher.counts import add_count
+from worker_agent.tasks.dispatcher.entries import QueueEntry, RunTiming
 
 MARGIN = 0.25
 """Without a margin, accepted tasks would finish at their deadline on average, and half of them would miss it."""
 RUNS_KEPT = 5
+"""For each handler and user."""
 USERS_KEPT = 64
+"""For each handler."""
 MEMORY_S = 30.0
 """A user's run times count for this long, or for twice their median if that is longer."""
 LINE_COUNTED_MAX = 256
+"""How many of a user's serial tasks a prediction looks at."""
 CONTINUATIONS_MAX = 16
 """The limit per run, including its descendants. Further ones queue as usual, so a loop or fan-out starves nobody."""
 
@@ -47,10 +52,13 @@ def continue_run(entry: QueueEntry) -> RunTiming | None:
 
 
 class _Runs(NamedTuple):
+    """One user's last measurements of a handler."""
+
     times_s: tuple[float, ...]
     median_s: float
     forget_at_s: float
     were_stopped: bool
+    """Whether all of them were stopped at their deadlines, and so are only lower bounds."""
 
 
 class _Times:
@@ -60,27 +68,37 @@ class _Times:
         self._users: dict[str, _Runs] = {}
         """The least recently updated user comes first."""
 
-    def add(self, user: str, time_s: float, now_s: float, was_stopped: bool) -> None:
+    def add(self, user: str, time_s: float, *, now_s: float, was_stopped: bool) -> None:
+        """Record a measurement. A lower bound counts only if it raises the prediction."""
+        if was_stopped and time_s <= self.predict_s(user, now_s):
+            return
         times_s: tuple[float, ...] = (time_s,)
-        if (old := self._users.pop(user, None)) and now_s < old.forget_at_s:
-            times_s, was_stopped = (*old.times_s, time_s)[-RUNS_KEPT:], was_stopped and old.were_stopped
+        were_stopped = was_stopped
+        old = self._users.pop(user, None)
+        if old and now_s < old.forget_at_s:
+            times_s = (*old.times_s, time_s)[-RUNS_KEPT:]
+            were_stopped = was_stopped and old.were_stopped
         median_s = median_low(times_s)
-        self._users[user] = _Runs(times_s, median_s, now_s + max(MEMORY_S, 2 * median_s), was_stopped)
+        forget_at_s = now_s + max(MEMORY_S, 2 * median_s)
+        self._users[user] = _Runs(times_s, median_s, forget_at_s=forget_at_s, were_stopped=were_stopped)
         if len(self._users) > USERS_KEPT:
             del self._users[next(iter(self._users))]
 
     def predict_s(self, user: str, now_s: float) -> float:
+        """Return a user's own recent time, or else the typical one."""
         own = self._users.get(user)
         return own.median_s if own and now_s < own.forget_at_s else self.typical_s(now_s)
 
     def typical_s(self, now_s: float) -> float:
-        runs = [each for each in self._users.values() if now_s < each.forget_at_s]
-        # A run that was stopped at its deadline gives only a lower bound. Use the latest bounds, because older, shorter
-        # ones would keep the prediction too low for a long time.
-        bounds_s = [each.median_s for each in runs if each.were_stopped]
-        votes = [each.median_s for each in runs if not each.were_stopped]
-        votes += [median_low(bounds_s[-RUNS_KEPT:])] * len(bounds_s) if bounds_s else []
-        return median_low(votes) if len(votes) > 1 else 0.0
+        """Return the median over users, or 0 if only one is known. One user's slow runs must not refuse the others."""
+        recent = [runs for runs in self._users.values() if now_s < runs.forget_at_s]
+        times_s = [runs.median_s for runs in recent if not runs.were_stopped]
+        bounds_s = [runs.median_s for runs in recent if runs.were_stopped]
+        if bounds_s:
+            # Let the latest bounds stand for all, because older, shorter ones would keep the prediction too low for a
+            # long time.
+            times_s += [median_low(bounds_s[-RUNS_KEPT:])] * len(bounds_s)
+        return median_low(times_s) if len(times_s) > 1 else 0.0
 
 
 @dataclass(slots=True)
@@ -97,9 +115,13 @@ class _Backlog:
 
         The largest backlog is left out if it is over twice as long as that of `user`.
         """
-        own, largest = self.sizes[user], max(self.users)
-        count = sum(min(size, rounds) * users for size, users in self.users.items()) - min(own, rounds)
-        return count - min(largest, rounds) if largest > 2 * own else count
+        own = self.sizes[user]
+        of_all_users = sum(min(size, rounds) * users for size, users in self.users.items())
+        of_others = of_all_users - min(own, rounds)
+        largest = max(self.users)
+        if largest > 2 * own:
+            return of_others - min(largest, rounds)
+        return of_others
 
 
 class Forecast:
@@ -115,46 +137,84 @@ class Forecast:
     def count(self, entry: QueueEntry, change: int) -> None:
         """Add a task to the ready backlog (`change` is 1), or remove it (-1)."""
         backlog = self._backlogs[entry.priority, entry.name]
-        size = backlog.sizes[entry.user]
-        backlog.sizes[entry.user] = size + change
-        if size:
-            backlog.users[size] -= 1
-            if not backlog.users[size]:
-                del backlog.users[size]
-        if size + change:
-            backlog.users[size + change] += 1
-        else:
-            del backlog.sizes[entry.user]
+        old_size = backlog.sizes.get(entry.user, 0)
+        new_size = old_size + change
+        add_count(backlog.sizes, entry.user, change)
+        if old_size:
+            add_count(backlog.users, old_size, -1)
+        if new_size:
+            add_count(backlog.users, new_size, 1)
 
-    def record(self, entry: QueueEntry, slot_s: float, duration_s: float, now_s: float, *, was_stopped: bool) -> None:
-        """Record a run's slot time and duration. If it `was_stopped` at its deadline, they are lower bounds."""
-        for times, time_s in ((self._slot_times[entry.name], slot_s), (self._durations[entry.name], duration_s)):
-            if not was_stopped or time_s > times.predict_s(entry.user, now_s):
-                times.add(entry.user, time_s, now_s, was_stopped)
+    def on_attempt_end(
+        self,
+        entry: QueueEntry,
+        outcome: task_pb2.AttemptOutcome.ValueType,
+        *,
+        busy_ms: int,
+        was_stopped: bool,
+        now_s: float,
+        now_ms: int,
+    ) -> None:
+        """Add an attempt's time in a slot to its run, and learn from the run if that is over.
+
+        `was_stopped` says that it timed out at its deadline, so that its times are lower bounds.
+        """
+        run = entry.run
+        if run is None:  # It was adopted from another owner, so its time includes the failover.
+            return
+        run.slot_ms += busy_ms
+        if entry.continues and entry.continues is not run:  # It works for an ancestor.
+            entry.continues.slot_ms += busy_ms
+        if outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and entry.has_deadline:  # The run goes on.
+            entry.continues = continue_run(entry)
+            return
+
+        entry.run = None
+        entry.continues = None
+        if outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED or was_stopped:
+            # Without a deadline, count only busy time: the task's children may have queued behind the whole backlog.
+            duration_ms = max(0, now_ms - run.started_ms) if entry.has_deadline else busy_ms
+            self._slot_times[entry.name].add(entry.user, run.slot_ms / 1000, now_s=now_s, was_stopped=was_stopped)
+            self._durations[entry.name].add(entry.user, duration_ms / 1000, now_s=now_s, was_stopped=was_stopped)
 
     def queue_wait_s(
-        self, entry: QueueEntry, names: Collection[str], slots: float, free: int, weight: float, now_s: float
+        self, entry: QueueEntry, *, rivals: Collection[str], slots: float, free: int, weight: float, now_s: float
     ) -> float:
-        """Predict a new task's wait for one of `slots`, which also serve the handlers in `names`."""
-        rounds = math.ceil((self._backlogs[entry.priority, entry.name].sizes[entry.user] + 1) / weight)
-        ahead, work_s = 0, 0.0
+        """Predict a new task's wait for a slot.
+
+        Args:
+            rivals: The handlers that use the same slots.
+            slots: This dispatcher's share of those slots.
+            free: How many of them are free.
+            weight: How many tasks its user starts in each pass of the round robin.
+        """
+        own_backlog = self._backlogs[entry.priority, entry.name].sizes[entry.user]
+        rounds = math.ceil((own_backlog + 1) / weight)
+        ahead = 0
+        work_s = 0.0
         for (priority, name), backlog in self._backlogs.items():
-            if priority <= entry.priority and name in names and backlog.sizes:
-                own, others = backlog.sizes[entry.user], backlog.count_others(entry.user, rounds)
+            if priority <= entry.priority and name in rivals and backlog.sizes:
+                own = backlog.sizes[entry.user]
+                others = backlog.count_others(entry.user, rounds)
                 ahead += own + others
                 times = self._slot_times[name]
                 work_s += own * times.predict_s(entry.user, now_s) + others * times.typical_s(now_s)
-        return work_s * (ahead - free + 1) / (ahead + 1) / slots if ahead >= free and slots else 0.0
+        if ahead < free or not slots:
+            return 0.0
+        # Of the tasks ahead and this one, `free` start at once. The others wait for the work to drain.
+        return work_s * (ahead + 1 - free) / (ahead + 1) / slots
 
     def line_wait_s(self, line: Iterable[QueueEntry], user: str, now_s: float) -> float:
         """Predict how long a user's serial tasks take."""
-        names = Counter(each.name for each in line if each.name not in self.merging)
-        # Use the smaller measure: parallel children inflate the slot time, and sleeps, which do not block the line,
-        # inflate the duration.
-        return sum(
-            count * min(times[name].predict_s(user, now_s) for times in (self._slot_times, self._durations))
-            for name, count in names.items()
-        )
+        counts = Counter(entry.name for entry in line if entry.name not in self.merging)
+        wait_s = 0.0
+        for name, count in counts.items():
+            slot_s = self._slot_times[name].predict_s(user, now_s)
+            duration_s = self._durations[name].predict_s(user, now_s)
+            # Use the smaller measure: parallel children inflate the slot time, and sleeps, which do not block the line,
+            # inflate the duration.
+            wait_s += count * min(slot_s, duration_s)
+        return wait_s
 
     def needed_s(self, entry: QueueEntry, now_s: float) -> float:
         """Predict a task's run time, or return 0 if that is unknown or more than the deadline ever allowed.
@@ -166,5 +226,8 @@ class Forecast:
 
     def is_too_late(self, entry: QueueEntry, now_s: float, now_ms: int) -> bool:
         """Return whether a task has waited so long that it would probably be stopped at its deadline."""
-        run_s, waited_s = self.needed_s(entry, now_s), (now_ms - entry.due_ms) / 1000
-        return (entry.expires_ms - now_ms) / 1000 < run_s + MARGIN * min(run_s, waited_s)
+        run_s = self.needed_s(entry, now_s)
+        waited_s = (now_ms - entry.due_ms) / 1000
+        left_s = (entry.expires_ms - now_ms) / 1000
+        # The margin grows with the wait, so that a task that has not waited is never too late.
+        return left_s < run_s + MARGIN * min(run_s, waited_s)

@@ -1,4 +1,8 @@
-"""An instance as one dispatcher sees it: its stream, what it offers, and the attempts that it holds. Pure."""
+"""An instance as one dispatcher sees it: its stream, what it offers, and the attempts that it holds. Pure.
+
+Invariant: what is queued here is sent in order, on the current stream or not at all. After a reconnection, the owners
+reclaim their attempts and the instance sends its offers again.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+
+from msgspec import Struct
 
 from coordinator.api.v1.dispatch_pb2 import (
     AttemptReport,
@@ -18,9 +24,16 @@ from coordinator.api.v1.dispatch_pb2 import (
 )
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.model import BATCH_BYTES
-from worker_agent.tasks.dispatcher.queues import QueueEntry
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 NO_REPORT = AttemptReport()
+VERSION_CHARS_MAX = 16
+"""An app version comes from an instance and is stored with each attempt, so its length is limited."""
+
+
+class _Queued(Struct, frozen=True):
+    message: OwnerMessage
+    size_bytes: int
 
 
 class AttachedInstance:
@@ -43,22 +56,28 @@ class AttachedInstance:
         self.is_silent = False
         """Whether it is connected but silent, while an attempt's heartbeat is overdue or the leader suspects it."""
         self.claims: dict[int, Claim] = {}
+        """By attempt id."""
         self.unsent_bytes = 0
-        self._messages: deque[tuple[OwnerMessage, int]] = deque()
+        self._messages: deque[_Queued] = deque()
         self._confirmations: list[Confirmation] = []
         self._demands: dict[str, PoolDemand] = {}
 
     def set_stream(self, wake: Callable[[], None] | None) -> None:
         """Start or end a stream. What the previous one has not sent is lost."""
-        if self.wake:
+        if self.wake:  # The old stream's writer must notice that it has been replaced.
             self.wake()
-        self.wake, self.is_silent, self.unsent_bytes = wake, False, 0
-        self._messages, self._confirmations, self._demands = deque(), [], {}
+        self.wake = wake
+        self.is_silent = False
+        self.unsent_bytes = 0
+        self._messages = deque()
+        self._confirmations = []
+        self._demands = {}
 
     def send(self, message: OwnerMessage) -> None:
         """Queue a message, unless the instance is disconnected."""
         if self.wake:
-            self._messages.append((message, size_bytes := message.ByteSize()))
+            size_bytes = message.ByteSize()
+            self._messages.append(_Queued(message, size_bytes))
             self.unsent_bytes += size_bytes
             self.wake()
 
@@ -81,17 +100,19 @@ class AttachedInstance:
             return None
         frame = DispatcherFrame(heard_s=min(self.heard_sent_s, self.claimed_s), confirmations=self._confirmations)
         self.unsent_bytes -= sum(each.ByteSize() for each in self._confirmations)
-        self._confirmations, left_bytes = [], self.unsent_bytes - BATCH_BYTES
-        while self._messages and self.unsent_bytes > left_bytes:
-            message, size_bytes = self._messages.popleft()
-            frame.messages.append(message)
-            self.unsent_bytes -= size_bytes
+        self._confirmations = []
+        frame_bytes = 0
+        while self._messages and frame_bytes < BATCH_BYTES:
+            queued = self._messages.popleft()
+            frame.messages.append(queued.message)
+            frame_bytes += queued.size_bytes
+        self.unsent_bytes -= frame_bytes
         if not self._messages:
             self.claimed_s = math.inf
-        # Send the demands last, because they no longer count the assignments that are queued before them.
-        if self._demands and not self._messages:
-            frame.demands.extend(self._demands.values())
-            self._demands = {}
+            # Send the demands last, because they no longer count the assignments that are queued before them.
+            if self._demands:
+                frame.demands.extend(self._demands.values())
+                self._demands = {}
         return frame
 
 
@@ -101,6 +122,7 @@ class Offer:
 
     instance: AttachedInstance
     names: frozenset[str]
+    """The handlers that it has."""
     status: InstanceStatus
     load: PoolLoad = field(default_factory=PoolLoad)
     assignments: int = 0
@@ -111,15 +133,17 @@ class Offer:
     """The demand that was last announced to the instance."""
     announced_s: float = -math.inf
     reserved_slots: int = 0
+    """Its part of the slots that the pool keeps for P0."""
 
     @property
     def on_their_way(self) -> int:
         """The number of assignments that are unsent or in transit, and so are not counted in `load` yet."""
         return len(self.unsent) + max(0, self.assignments - self.load.assignments)
 
-    def free_slots(self, is_urgent: bool) -> int:
-        """Return how many more tasks the instance would probably accept."""
-        return (self.load.free if is_urgent else self.load.unreserved) - self.on_their_way
+    def free_slots(self, *, is_urgent: bool) -> int:
+        """Return how many more tasks the instance would probably accept. Only urgent ones may use reserved slots."""
+        reported = self.load.free if is_urgent else self.load.unreserved
+        return reported - self.on_their_way
 
 
 class Claim:
@@ -143,5 +167,9 @@ class Claim:
 
     def idle_ms(self, now_ms: int) -> int:
         """Return for how long it has waited for a time, a signal or a child."""
-        idle_ms = self.report.idle_ms + now_ms - (self.report.idle_since_unix_ms or now_ms)
-        return max(0, min(idle_ms, now_ms - self.task.attempts[-1].started_unix_ms))
+        idle_ms = self.report.idle_ms
+        if self.report.idle_since_unix_ms:
+            idle_ms += now_ms - self.report.idle_since_unix_ms
+        # The report is on the instance's clock, so keep it within the attempt's duration.
+        duration_ms = now_ms - self.task.attempts[-1].started_unix_ms
+        return max(0, min(idle_ms, duration_ms))

@@ -1,9 +1,13 @@
-"""Prometheus metrics and latency histograms of this worker's dispatcher, by pool and class."""
+"""Prometheus metrics and latency histograms of this worker's dispatcher, by pool and class.
+
+Invariant: no label names a user or a task, so the number of series does not grow with the load.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
+from typing import NamedTuple
 
 from prometheus_client import Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -13,23 +17,32 @@ from coordinator.api.v1.task_pb2 import PoolStats
 from coordinator.features.monitoring.histograms.buckets import Observations, bucket_of
 from coordinator.features.monitoring.histograms.slices import SLA
 from coordinator.features.tasks.model import CLASSES, state_name
-from worker_agent.tasks.dispatcher.queues import QueueEntry
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
 _MILESTONES = {"wait_time": "start", "first_output_time": "first_output", "response_time": "completion"}
+
+
+class _ClassMetric(NamedTuple):
+    name: str
+    field: str
+    """In `ClassStats`."""
+    description: str
+
+
 _CLASS_METRICS = (
-    ("tasks_ready", "ready", "Waiting tasks that only need a slot."),
-    ("tasks_delayed", "delayed", "Waiting tasks that are not due."),
-    ("tasks_blocked", "blocked", "Tasks held by serial order or back pressure."),
-    ("tasks_running", "running", "Running tasks."),
-    ("tasks_dead", "dead", "Dead letters."),
-    ("task_oldest_ready_seconds", "oldest_ready_s", "How long the next ready task has been due."),
-    ("tasks_submitted_total", "submitted_total", "Accepted tasks."),
-    ("tasks_started_total", "started_total", "Tasks whose handler has started."),
-    ("tasks_started_in_sla_total", "started_in_sla_total", "Tasks whose handler started within the SLA."),
-    ("task_attempts_failed_total", "failed_total", "Attempts that failed, timed out or were lost."),
-    ("task_service_seconds_total", "service_s_total", "Time spent in attempts."),
+    _ClassMetric("tasks_ready", "ready", "Waiting tasks that only need a slot."),
+    _ClassMetric("tasks_delayed", "delayed", "Waiting tasks that are not due."),
+    _ClassMetric("tasks_blocked", "blocked", "Tasks held by serial order or back pressure."),
+    _ClassMetric("tasks_running", "running", "Running tasks."),
+    _ClassMetric("tasks_dead", "dead", "Dead letters."),
+    _ClassMetric("task_oldest_ready_seconds", "oldest_ready_s", "How long the next ready task has been due."),
+    _ClassMetric("tasks_submitted_total", "submitted_total", "Accepted tasks."),
+    _ClassMetric("tasks_started_total", "started_total", "Tasks whose handler has started."),
+    _ClassMetric("tasks_started_in_sla_total", "started_in_sla_total", "Tasks whose handler started within the SLA."),
+    _ClassMetric("task_attempts_failed_total", "failed_total", "Attempts that failed, timed out or were lost."),
+    _ClassMetric("task_service_seconds_total", "service_s_total", "Time spent in attempts."),
 )
 
 
@@ -56,29 +69,31 @@ class TaskMetrics(Collector):
 
     def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
         """Record an event of the dispatcher. The value of "finished" is the task's state."""
-        if milestone := _MILESTONES.get(metric):
-            name = CLASSES[entry.priority].name
-            self._latency_child(entry.pool, name, milestone).observe(value / 1000)
-            self.observations[metric, entry.pool, name, bucket_of(value)] += 1
-        elif metric == SLA:
-            self.observations[metric, entry.pool, CLASSES[entry.priority].name, int(value > 0)] += 1
+        class_name = CLASSES[entry.priority].name
+        if metric in _MILESTONES:
+            self._latency_child(entry.pool, class_name, _MILESTONES[metric]).observe(value / 1000)
+            self.observations[metric, entry.pool, class_name, bucket_of(value)] += 1
+        elif metric == SLA:  # Its histogram has two buckets: missed and met.
+            bucket = 1 if value > 0 else 0
+            self.observations[metric, entry.pool, class_name, bucket] += 1
         elif metric == "finished":
-            self._finished_child(entry.pool, CLASSES[entry.priority].name, value).inc()
+            self._finished_child(entry.pool, class_name, value).inc()
 
     def collect(self) -> Iterator[Metric]:
-        if not (pools := list(self._stats())):
+        pools = list(self._stats())
+        if not pools:
             return
         yield from self._latency.collect()
         yield from self._finished.collect()
-        for name, attribute, description in _CLASS_METRICS:
-            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-            family = kind(PREFIX + name, description, labels=("pool", "class"))
-            for each in pools:
-                for row in each.classes:
-                    family.add_metric((each.pool, CLASSES[row.priority].name), getattr(row, attribute))
+        for metric in _CLASS_METRICS:
+            kind = CounterMetricFamily if metric.name.endswith("_total") else GaugeMetricFamily
+            family = kind(PREFIX + metric.name, metric.description, labels=("pool", "class"))
+            for stats in pools:
+                for row in stats.classes:
+                    family.add_metric((stats.pool, CLASSES[row.priority].name), getattr(row, metric.field))
             yield family
         slots = GaugeMetricFamily(PREFIX + "task_slots", "Slots on routable instances.", labels=("pool",))
-        for each in pools:
-            values = [each.pool]
-            slots.add_metric(values, sum(instance.slots for instance in each.instances if not instance.excluded_reason))
+        for stats in pools:
+            routable = [instance for instance in stats.instances if not instance.excluded_reason]
+            slots.add_metric([stats.pool], sum(instance.slots for instance in routable))
         yield slots

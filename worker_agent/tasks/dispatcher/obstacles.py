@@ -1,6 +1,6 @@
 """Track which of a pool's tasks are in a provider outage, over a quota, or paused by a code change, and why. Pure.
 
-Each task backs off by itself, so one user's bad API key or one tool's outage delays no other task.
+Invariant: each task backs off by itself, so one user's bad API key or one tool's outage delays no other task.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from worker_agent.runtime.llm.errors import describe_fault
-from worker_agent.tasks.dispatcher.queues import QueueEntry
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 CAUSE_CHARS_MAX = 400
 RETRY_MS = 15_000
@@ -24,6 +24,7 @@ class HandlerOutage:
     since_ms: int
     """Since when none of these tasks has made progress, and no task of the handler has succeeded."""
     until_ms: int = 0
+    """When it counts as over, unless another task fails."""
     cause: str = ""
     entries: set[QueueEntry] = field(default_factory=set)
 
@@ -64,34 +65,39 @@ class Obstacles:
 
     def update(self, entry: QueueEntry, task: Task) -> None:
         """Update the lists for a task that has run before, and is being queued or loaded."""
-        last = ended_attempts(task)[-1]
-        if not task.outage_unix_ms:
-            self.remove(entry)
-        else:
-            self.paused.pop(entry, None)
-            self.over_quota.discard(entry)
-            outage = self.outages.setdefault(entry.name, HandlerOutage(task.outage_unix_ms))
-            if entry not in outage.entries:  # An outage must not look new after a failover.
-                outage.since_ms = min(outage.since_ms, task.outage_unix_ms)
-            outage.until_ms, outage.cause = max(outage.until_ms, task.due_unix_ms + RETRY_MS), cause_of(task)
-            outage.entries.add(entry)
         entry.is_in_outage = bool(task.outage_unix_ms)
+        if entry.is_in_outage:
+            self._add_to_outage(entry, task)
+        else:
+            self.remove(entry)
+        last = ended_attempts(task)[-1]
         if task.pauses:
-            self.paused[entry] = Pause(last.app_version, cause_of(task), task.pauses > 1)
+            self.paused[entry] = Pause(version=last.app_version, cause=cause_of(task), is_repeated=task.pauses > 1)
         elif last.is_over_quota:
             self.over_quota.add(entry)
+
+    def _add_to_outage(self, entry: QueueEntry, task: Task) -> None:
+        self.paused.pop(entry, None)
+        self.over_quota.discard(entry)
+        outage = self.outages.setdefault(entry.name, HandlerOutage(since_ms=task.outage_unix_ms))
+        if entry not in outage.entries:  # An outage must not look new after a failover.
+            outage.since_ms = min(outage.since_ms, task.outage_unix_ms)
+        outage.until_ms = max(outage.until_ms, task.due_unix_ms + RETRY_MS)
+        outage.cause = cause_of(task)
+        outage.entries.add(entry)
 
     def remove(self, entry: QueueEntry) -> None:
         """Forget a task that has made progress or has left memory."""
         self.paused.pop(entry, None)
         self.over_quota.discard(entry)
         self.retrying.discard(entry)
-        if outage := self.outages.get(entry.name):
+        outage = self.outages.get(entry.name)
+        if outage:
             outage.entries.discard(entry)
             if not outage.entries:
                 del self.outages[entry.name]
 
     def note_recovery(self, name: str, now_ms: int) -> None:
         """Restart a handler's outage clock, because one of its tasks has made progress or succeeded."""
-        if outage := self.outages.get(name):
-            outage.since_ms = now_ms
+        if name in self.outages:
+            self.outages[name].since_ms = now_ms

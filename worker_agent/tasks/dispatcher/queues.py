@@ -1,10 +1,12 @@
-"""What a dispatcher knows of a task, and the order in which ready ones run. Pure.
+"""The order in which ready tasks run. Pure.
 
-Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
-that can. The more urgent class goes first. Within a class users are served in proportion to their weight (deficit
-round robin), and each starts its oldest task that can run. Tasks without a user count as one user. Tasks that
-continue work with a deadline have their own lanes, which go first in their class; see deadlines.py. Tasks in an outage
-and paused tasks that need one version of the app have their own lanes too, as have those that need one instance.
+Invariant: all tasks of a *lane* can run in the same places, so a task that cannot run never blocks one that can. Lanes
+differ by class, handler and pipeline stage. Tasks in an outage, paused tasks that need one version of the app, and
+tasks that need one instance have their own lanes too.
+
+The more urgent class goes first. Within a class, tasks that continue work with a deadline go first; see deadlines.py.
+Then users are served in proportion to their weight (deficit round robin), and each starts its oldest task that can run.
+Tasks without a user count as one user.
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it starts one task ahead of the
 class that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks
@@ -16,136 +18,46 @@ from __future__ import annotations
 import enum
 import heapq
 import itertools
-import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
-
-if TYPE_CHECKING:
-    from worker_agent.tasks.dispatcher.instances import Offer
+from coordinator.features.tasks.model import CLASSES, Priority
+from worker_agent.tasks.dispatcher.entries import LaneKey, QueueEntry
 
 AGEING_CLAIMS = 9
-LaneKey = tuple[Priority, str, str, bool, bool, str, str]
 
 
-class Phase(enum.IntEnum):
-    """Where a task is, while it is in memory."""
+class Place(Struct, frozen=True, order=True):
+    """A user's place in the round robin of a class. The lowest goes first, comparing the fields in this order."""
 
-    DELAYED = enum.auto()
-    """Between two attempts."""
-    SERIAL = enum.auto()
-    """Behind another task of its user."""
-    THROTTLED = enum.auto()
-    """Held back because similar tasks of its user were throttled; see throttles.py."""
-    STALLED = enum.auto()
-    """Held back because its shard's writes are not becoming durable."""
-    HELD = enum.auto()
-    """Held back because its user is suspended."""
-    WAKING = enum.auto()
-    """Held back until a resident of its user is ready."""
-    READY = enum.auto()
-    SUSPENDED = enum.auto()
-    """Waiting for a child, or paused."""
-    RUNNING = enum.auto()
-    TAKEN = enum.auto()
-    """Reserved by a running task through `ctx.take_pending`."""
+    claims: int
+    """How many tasks the pool had started when the user took this place. -1 is ahead of everyone."""
+    had_turn: bool
+    """A user whose turn has just ended also goes behind those who arrive before the next task starts."""
+    tick: int
 
 
-HELD_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.THROTTLED, Phase.STALLED, Phase.HELD, Phase.WAKING)
-"""The phases in which a task is queued, but a free slot would not start it."""
+class Tier(enum.IntEnum):
+    """The order of lanes within a class."""
+
+    AGED = enum.auto()
+    """A lane of a less urgent class that this class has passed over too often."""
+    CONTINUATION = enum.auto()
+    ORDINARY = enum.auto()
 
 
-@dataclass(slots=True)
-class RunTiming:
-    """The timing of an attempt for the forecast. With a deadline, it also spans the attempts after suspensions."""
+class Rank(Struct, frozen=True, order=True):
+    """A lane's position among all lanes. The lowest goes first, comparing the fields in this order."""
 
-    started_ms: int
-    slot_ms: int = 0
-    """Slot time of its ended attempts, and of the descendants that continued it."""
-    continuations: int = 0
-
-
-class Source(Protocol):
-    """The owner of some tasks, as the dispatcher sees it."""
-
-    is_stalled: bool
-
-    def start(self, entry: QueueEntry, offer: Offer) -> None:
-        """Claim a ready task for an instance."""
-
-    def expire(self, entry: QueueEntry, error: str = "") -> None:
-        """End a waiting task that is out of time."""
-
-    def resume(self, entry: QueueEntry, version: str = "") -> None:
-        """Try a paused task again now, on an instance with this version of the app if there is one."""
-
-    def park(self, entry: QueueEntry) -> None:
-        """Take a ready task out of its queue until the owner is no longer stalled."""
-
-    def has_followers_in_line(self, entry: QueueEntry) -> bool:
-        """Return whether other serial tasks wait for a task."""
-
-
-class QueueEntry:
-    """The fields of a queued or running task that scheduling needs."""
-
-    __slots__ = (
-        "avoid", "continues", "due_ms", "expires_ms", "has_deadline", "has_run", "id", "instance_id", "is_in_outage",
-        "memory_mb", "name", "next_buffer", "next_stage", "owner", "phase", "pool", "priority", "queue", "run",
-        "sequence", "stage", "user", "version",
-    )  # fmt: skip
-
-    def __init__(self, task: Task, owner: Source) -> None:
-        self.owner = owner
-        self.id = task.id
-        self.name = sys.intern(task.name)
-        self.user = sys.intern(task.user)
-        self.pool = sys.intern(task.pool)
-        self.priority = task.priority
-        self.queue = CLASSES[task.priority].queue
-        self.sequence = task.sequence
-        self.due_ms = task.due_unix_ms
-        self.expires_ms = task.expires_unix_ms
-        self.has_deadline = task.has_deadline
-        self.has_run = bool(task.attempts)
-        self.avoid = ""
-        """The instance on which it has just failed."""
-        self.is_in_outage = False
-        self.version = ""
-        """The app version to try a paused task on. This and `is_in_outage` are in `lane_key`: constant while ready."""
-        self.instance_id = ""
-        """The only instance that may run it, because its resident is there. Fixed while it is ready."""
-        self.memory_mb = task.resident_memory_mb
-        """Positive if it runs a resident."""
-        self.stage = self.next_stage = ""
-        """"PIPELINE/INDEX", or empty for a plain task."""
-        self.next_buffer = 0
-        if task.HasField("pipeline"):
-            pipeline, index = task.pipeline.definition, task.pipeline.stage
-            self.stage = sys.intern(f"{pipeline.name}/{index}")
-            if index + 1 < len(pipeline.stages):
-                self.next_stage = sys.intern(f"{pipeline.name}/{index + 1}")
-                self.next_buffer = pipeline.stages[index + 1].buffer or DEFAULT_STAGE_BUFFER
-        self.run: RunTiming | None = None
-        self.continues: RunTiming | None = None
-        """The run that this task continues, which lets it go first in its class: an ancestor's run, or its own after a
-        wait. It is part of `lane_key`, so it must not change while the task is ready."""
-        self.phase: Phase | None = None
-
-    @property
-    def lane_key(self) -> LaneKey:
-        """The key of the task's lane, which is also the first fields of `Lane`."""
-        goes_first = self.continues is not None
-        return self.priority, self.name, self.stage, goes_first, self.is_in_outage, self.version, self.instance_id
-
-
-Place = tuple[int, int]
-"""A user's place in the round robin of a class. The lowest goes first."""
+    priority: int
+    tier: Tier
+    place: Place
+    sequence: int
+    """Decides between the lanes of one user, so that its oldest task starts."""
 
 
 @dataclass(slots=True, eq=False)
@@ -156,31 +68,31 @@ class _User:
     weight: float
     place: Place
     lanes: dict[Lane, OrderedDict[QueueEntry, None]] = field(default_factory=dict)
+    """Its tasks in each lane."""
     claims: float = 0
     """The tasks started in this round. At the user's weight, the next user follows, and any excess carries over."""
 
 
-@dataclass(slots=True, eq=False)
 class Lane:
-    """The ready tasks with one class, handler and stage. Never empty."""
+    """The ready tasks with one `LaneKey`. Never empty."""
 
-    priority: Priority
-    name: str
-    stage: str
-    goes_first: bool
-    is_in_outage: bool
-    version: str
-    instance_id: str
-    entries: OrderedDict[QueueEntry, None] = field(default_factory=OrderedDict)
-    """In the order in which they became ready."""
-    users: dict[Place, _User] = field(default_factory=dict)
-    places: list[Place] = field(default_factory=list)
-    """A heap of the keys of `users`. Obsolete items are skipped."""
-    weight: float = 0
-    """The sum of its users' weights."""
-    last_claim: int = 0
-    passed_over: int = 0
-    passed_by: int = 0
+    def __init__(self, key: LaneKey, last_claim: int) -> None:
+        self.key = key
+        self.priority = key.priority
+        self.name = key.name
+        self.entries: OrderedDict[QueueEntry, None] = OrderedDict()
+        """In the order in which they became ready."""
+        self.users: dict[Place, _User] = {}
+        self._places: list[Place] = []
+        """A heap of the keys of `users`. Obsolete items are skipped."""
+        self.weight: float = 0
+        """The sum of its users' weights."""
+        self.last_claim = last_claim
+        """How many tasks the pool had started when this lane last started one, or was created."""
+        self.passed_over = 0
+        """How often a more urgent class has gone first since then, while this lane was past its SLA."""
+        self.passed_by = 0
+        """The class that last did so."""
 
     @property
     def size(self) -> int:
@@ -195,9 +107,9 @@ class Lane:
     @property
     def first_user(self) -> _User:
         """The user who is served next."""
-        while self.places[0] not in self.users:
-            heapq.heappop(self.places)
-        return self.users[self.places[0]]
+        while self._places[0] not in self.users:
+            heapq.heappop(self._places)
+        return self.users[self._places[0]]
 
     @property
     def head(self) -> QueueEntry:
@@ -208,18 +120,21 @@ class Lane:
         """Return whether a task has waited for longer than its SLA."""
         return now_ms - self.oldest.due_ms > CLASSES[self.priority].sla_s * 1000
 
-    def rank(self) -> tuple[float, Place, int]:
-        """Return the sort key; the lowest lane goes first."""
+    def rank(self) -> Rank:
+        """Return the lane's current position."""
         if self.passed_over >= AGEING_CLAIMS:
-            return self.passed_by - 0.5, (self.last_claim, 0), 0
-        return self.priority - 0.25 * self.goes_first, self.first_user.place, self.head.sequence
+            # Among aged lanes, the one that has started nothing for longest goes first.
+            place = Place(claims=self.last_claim, had_turn=False, tick=0)
+            return Rank(priority=self.passed_by, tier=Tier.AGED, place=place, sequence=0)
+        tier = Tier.CONTINUATION if self.key.is_continuation else Tier.ORDINARY
+        return Rank(priority=self.priority, tier=tier, place=self.first_user.place, sequence=self.head.sequence)
 
     def add_user(self, user: _User) -> None:
         """Add a user at its current place."""
         self.users[user.place] = user
-        heapq.heappush(self.places, user.place)
-        if len(self.places) > 2 * len(self.users) + 16:
-            self.places = sorted(self.users)
+        heapq.heappush(self._places, user.place)
+        if len(self._places) > 2 * len(self.users) + 16:  # Mostly obsolete. A sorted list is a heap too.
+            self._places = sorted(self.users)
 
 
 class ReadyQueues:
@@ -229,68 +144,82 @@ class ReadyQueues:
         self._user_weight = user_weight
         self.lanes: dict[LaneKey, Lane] = {}
         self._users: dict[tuple[Priority, str], _User] = {}
+        """By class and name. A user has one place in a class, which holds in all of its lanes."""
         self._claims = 0
         self._ticks = itertools.count()
 
     def add(self, entry: QueueEntry) -> None:
         """Append a task to those of its user."""
         key = entry.lane_key
-        if (lane := self.lanes.get(key)) is None:
-            lane = self.lanes[key] = Lane(*key, last_claim=self._claims)
-        if (user := self._users.get((entry.priority, entry.user))) is None:
-            place = 2 * self._claims, next(self._ticks)
-            user = self._users[entry.priority, entry.user] = _User(entry.user, self._user_weight(entry.user), place)
+        lane = self.lanes.get(key)
+        if lane is None:
+            lane = Lane(key, last_claim=self._claims)
+            self.lanes[key] = lane
+        user = self._users.get((entry.priority, entry.user))
+        if user is None:
+            place = Place(claims=self._claims, had_turn=False, tick=next(self._ticks))
+            user = _User(entry.user, self._user_weight(entry.user), place)
+            self._users[entry.priority, entry.user] = user
         if lane not in user.lanes:
             user.lanes[lane] = OrderedDict()
             lane.add_user(user)
             lane.weight += user.weight
-        user.lanes[lane][entry] = lane.entries[entry] = None
+        user.lanes[lane][entry] = None
+        lane.entries[entry] = None
 
     def remove(self, entry: QueueEntry) -> None:
         """Remove a task from anywhere in its lane."""
-        key = entry.lane_key
-        lane, user = self.lanes[key], self._users[entry.priority, entry.user]
-        del user.lanes[lane][entry], lane.entries[entry]
+        lane = self.lanes[entry.lane_key]
+        user = self._users[entry.priority, entry.user]
+        del user.lanes[lane][entry]
+        del lane.entries[entry]
         if not user.lanes[lane]:
-            del user.lanes[lane], lane.users[user.place]
+            del user.lanes[lane]
+            del lane.users[user.place]
             lane.weight -= user.weight
         if not user.lanes:
             del self._users[entry.priority, entry.user]
         if not lane.entries:
-            del self.lanes[key]
+            del self.lanes[lane.key]
 
     def move_to_front(self, entry: QueueEntry) -> None:
         """Make a task the head of its lane."""
-        lane, user = self.lanes[entry.lane_key], self._users[entry.priority, entry.user]
+        lane = self.lanes[entry.lane_key]
+        user = self._users[entry.priority, entry.user]
         user.lanes[lane].move_to_end(entry, last=False)
         lane.entries.move_to_end(entry, last=False)
-        _move(user, (-1, -next(self._ticks)))
+        # The negative tick also puts it ahead of the users who were moved to the front before.
+        _move(user, Place(claims=-1, had_turn=False, tick=-next(self._ticks)))
 
     def skip_user(self, lane: Lane) -> None:
         """Move a lane's first user to the end of the round robin."""
-        _move(lane.first_user, (2 * self._claims + 1, next(self._ticks)))
+        _move(lane.first_user, Place(claims=self._claims, had_turn=True, tick=next(self._ticks)))
 
     def record_claim(self, lane: Lane, now_ms: int) -> None:
         """Count a started task against a lane's first user, and age the overdue lanes behind. Call before `remove`."""
         self._claims += 1
-        lane.last_claim, lane.passed_over = self._claims, 0
-        user = lane.first_user
-        user.claims += 1
-        while user.claims >= (weight := self._user_weight(user.name)):
-            user.claims -= weight
-            # The odd number also puts it behind the users who arrive before the next claim.
-            _move(user, (2 * self._claims + 1, next(self._ticks)))
+        lane.last_claim = self._claims
+        lane.passed_over = 0
+
+        lane.first_user.claims += 1
+        while True:  # A user with a weight below 1 may still owe turns from earlier rounds, and is then skipped too.
             user = lane.first_user
-        if lane.priority == TASK_PRIORITY_P0:
-            return
-        for other in self.lanes.values():
-            if other.priority > lane.priority and other.is_overdue(now_ms):
-                other.passed_over += 1
-                other.passed_by = lane.priority
+            weight = self._user_weight(user.name)
+            if user.claims < weight:
+                break
+            user.claims -= weight
+            self.skip_user(lane)
+
+        if lane.priority != TASK_PRIORITY_P0:
+            for other in self.lanes.values():
+                if other.priority > lane.priority and other.is_overdue(now_ms):
+                    other.passed_over += 1
+                    other.passed_by = lane.priority
 
 
 def _move(user: _User, place: Place) -> None:
-    previous, user.place = user.place, place
+    previous = user.place
+    user.place = place
     for lane in user.lanes:
         del lane.users[previous]
         lane.add_user(user)

@@ -2,7 +2,9 @@
 
 A *flow* is the tasks with the same user, handler and class. When an attempt is throttled, its flow's *gate* closes for
 the throttle's delay. The gate then admits one task, and twice as many every `STEP_MS`, until another attempt is
-throttled. A backlog of any size therefore costs only a few wasted attempts per delay.
+throttled.
+
+Invariant: a backlog of any size costs only a few wasted attempts per delay, and delays no other flow.
 
 Gates are not stored: after a failover, the first throttled attempt closes them again.
 """
@@ -14,16 +16,38 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import count
+from typing import NamedTuple
 
-from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
+from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 
 STEP_MS = 250
 STEPS_MAX = 20
 """A gate is fully open after this many steps without a throttle."""
 PAUSE_S_MAX = 60.0
+"""A gate tries one task after this long at the latest, because the quota may have been raised."""
 RELEASES_PER_TICK = 500
 
-Flow = tuple[str, str, int]
+
+class Flow(NamedTuple):
+    """The tasks that one gate holds back."""
+
+    user: str
+    name: str
+    priority: int
+
+
+class _Parked(NamedTuple):
+    """A task behind a gate. The oldest sorts first."""
+
+    sequence: int
+    tick: int
+    """Unique, so that entries are never compared."""
+    entry: QueueEntry
+
+
+class _Timer(NamedTuple):
+    at_ms: int
+    flow: Flow
 
 
 @dataclass(slots=True)
@@ -33,10 +57,12 @@ class _Gate:
     opens_ms: int = 0
     admitted: int = 0
     """The number of tasks admitted since the gate was last closed."""
-    parked: list[tuple[int, int, QueueEntry]] = field(default_factory=list)
-    """A heap of (sequence, tie-breaker, task). Tasks that have left the THROTTLED phase are skipped."""
+    parked: list[_Parked] = field(default_factory=list)
+    """A heap. Tasks that have left the THROTTLED phase are skipped."""
     passed: set[str] = field(default_factory=set)
+    """The ids of the tasks that have been let through, and must not be parked again."""
     wake_ms: float = math.inf
+    """The time of its current timer. Its other timers are obsolete."""
 
     def close(self, now_ms: int, delay_s: float) -> None:
         """Admit nothing for a delay, and then start slowly."""
@@ -47,7 +73,8 @@ class _Gate:
     @property
     def next_ms(self) -> int:
         """When the next task may pass."""
-        return self.opens_ms + STEP_MS * ((self.admitted + 1).bit_length() - 1)
+        step = (self.admitted + 1).bit_length() - 1  # Step 0 admits one task, step 1 two more, step 2 four more.
+        return self.opens_ms + STEP_MS * step
 
     @property
     def ends_ms(self) -> int:
@@ -56,7 +83,7 @@ class _Gate:
 
 
 def _flow(entry: QueueEntry) -> Flow:
-    return entry.user, entry.name, entry.priority
+    return Flow(entry.user, entry.name, entry.priority)
 
 
 class FlowGates:
@@ -65,12 +92,13 @@ class FlowGates:
     def __init__(self) -> None:
         self._ticks = count()
         self._gates: dict[Flow, _Gate] = {}
-        self._timers: list[tuple[int, Flow]] = []
+        self._timers: list[_Timer] = []
+        """A heap."""
 
     @property
     def next_timer_ms(self) -> float:
         """When `release_due` may next have work."""
-        return self._timers[0][0] if self._timers else math.inf
+        return self._timers[0].at_ms if self._timers else math.inf
 
     def close(self, entry: QueueEntry, now_ms: int, delay_s: float) -> None:
         """Close the gate of a throttled task's flow."""
@@ -80,41 +108,47 @@ class FlowGates:
 
     def park(self, entry: QueueEntry) -> bool:
         """Park a runnable task unless it may pass. If this returns True, move the task to THROTTLED."""
-        if not self._gates or (gate := self._gates.get(_flow(entry))) is None or entry.id in gate.passed:
+        gate = self._gates.get(_flow(entry)) if self._gates else None
+        if gate is None or entry.id in gate.passed:
             return False
-        heapq.heappush(gate.parked, (entry.sequence, next(self._ticks), entry))
+        heapq.heappush(gate.parked, _Parked(entry.sequence, next(self._ticks), entry))
         self._schedule(_flow(entry), gate.next_ms)
         return True
 
     def release_successor(self, finished: QueueEntry) -> QueueEntry | None:
         """Release one parked task of a flow after another has run, since that may have freed the quota it needs."""
-        return self._pop(gate) if self._gates and (gate := self._gates.get(_flow(finished))) else None
+        gate = self._gates.get(_flow(finished)) if self._gates else None
+        return self._pop(gate) if gate else None
 
     def release_due(self, now_ms: int) -> Iterator[QueueEntry]:
         """Yield the parked tasks that may pass now."""
         for _ in range(RELEASES_PER_TICK):
             if self.next_timer_ms > now_ms:
                 return
-            at_ms, flow = heapq.heappop(self._timers)
-            if (gate := self._gates.get(flow)) is None or gate.wake_ms != at_ms:
+            timer = heapq.heappop(self._timers)
+            gate = self._gates.get(timer.flow)
+            if gate is None or gate.wake_ms != timer.at_ms:
                 continue
             gate.wake_ms = math.inf
-            if gate.next_ms <= now_ms and (entry := self._pop(gate)):
+            entry = self._pop(gate) if gate.next_ms <= now_ms else None
+            if entry:
                 gate.admitted += 1
                 yield entry
-            if gate.parked or now_ms < gate.ends_ms:
-                self._schedule(flow, gate.next_ms if gate.parked else gate.ends_ms)
+            if gate.parked:
+                self._schedule(timer.flow, gate.next_ms)
+            elif now_ms < gate.ends_ms:  # New tasks of the flow must still start gradually.
+                self._schedule(timer.flow, gate.ends_ms)
             else:
-                del self._gates[flow]
+                del self._gates[timer.flow]
 
     def _schedule(self, flow: Flow, at_ms: int) -> None:
         if at_ms < self._gates[flow].wake_ms:
             self._gates[flow].wake_ms = at_ms
-            heapq.heappush(self._timers, (at_ms, flow))
+            heapq.heappush(self._timers, _Timer(at_ms, flow))
 
     def _pop(self, gate: _Gate) -> QueueEntry | None:
         while gate.parked:
-            entry = heapq.heappop(gate.parked)[2]
+            entry = heapq.heappop(gate.parked).entry
             if entry.phase is Phase.THROTTLED:
                 gate.passed.add(entry.id)
                 return entry

@@ -34,6 +34,7 @@ from worker_agent.data.storage.interface import Reader
 from worker_agent.session.cluster_clock import ClusterClock
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
+from worker_agent.tasks.dispatcher.reports import pool_samples, pool_stats
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs
@@ -288,7 +289,7 @@ class Owners:
     def stats(self) -> list[PoolStats]:
         """Return the statistics of each pool."""
         pools = self.node.dispatcher.pools.values() if self.node.owners else ()
-        return [each.meter.stats(self._clock.wall_ms()) for each in pools]
+        return [pool_stats(each, self._clock.wall_ms()) for each in pools]
 
     def samples(self) -> DispatcherSamples | None:
         """Return the metrics for the leader, or None on a worker that has never owned a shard."""
@@ -297,7 +298,7 @@ class Owners:
         now_ms = self._clock.wall_ms()
         if not self._tasks or not dispatcher.pools:
             return None
-        pools = [each.meter.samples(now_s, now_ms) for each in dispatcher.pools.values()]
+        pools = [pool_samples(each, now_s, now_ms) for each in dispatcher.pools.values()]
         shards = sum(each.shard.is_loaded for each in self.node.owners)
         return DispatcherSamples(shards=shards, pools=pools, usage=dispatcher.usage())
 

@@ -16,7 +16,7 @@ from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model, views
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store import indexes, sequences

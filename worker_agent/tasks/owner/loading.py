@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.attempts.leases import Leases
 from worker_agent.tasks.owner.context import OwnerContext

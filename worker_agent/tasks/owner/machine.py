@@ -19,8 +19,7 @@ from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.model.scope import Scope
 from worker_agent.data.storage.interface import Reader
-from worker_agent.tasks.dispatcher.instances import Offer
-from worker_agent.tasks.dispatcher.queues import QueueEntry
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.commits import Commits
@@ -388,9 +387,9 @@ class Owner:
 
     # The dispatcher's `Source`. Every entry that it passes is one of this owner's.
 
-    def start(self, entry: QueueEntry, offer: Offer) -> None:
+    def start(self, entry: QueueEntry, instance_id: str) -> None:
         """See `Leases.start`."""
-        self.leases.start(cast(LiveTask, entry), offer)
+        self.leases.start(cast(LiveTask, entry), instance_id)
 
     def expire(self, entry: QueueEntry, error: str = "") -> None:
         """See `Expiry.expire_queued`."""

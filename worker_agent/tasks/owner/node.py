@@ -107,7 +107,7 @@ class TaskNode:
     @property
     def has_news_of_leader(self) -> bool:
         """Whether data from an earlier `on_leader` is stored, so that a call with empty arguments is still needed."""
-        return bool(self._suspects or self.dispatcher.others)
+        return bool(self._suspects or self.dispatcher.others.sums)
 
     # Instances
 
@@ -241,7 +241,7 @@ class TaskNode:
                 if now_s >= attempt.heard_at_s + STALLED_S:
                     is_stalled = True
                     attempt.offer.unsent.pop(attempt, None)  # Let another shard's task have the slot.
-                    self.dispatcher.changed_pools.add(attempt.pool)
+                    attempt.pool.needs_fill = True
                 continue
             if is_on_time and self._lose_if_gone(owner, attempt, now_s):
                 continue

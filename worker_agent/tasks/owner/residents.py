@@ -24,15 +24,15 @@ from coordinator.api.v1.resident_pb2 import ResidentLease, ResidentRow
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks import model
-from worker_agent.tasks.dispatcher.load import FAILING
-from worker_agent.tasks.dispatcher.queues import Phase, QueueEntry
+from worker_agent.tasks.dispatcher.counts import FAILING, RestingKey
+from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.admission import DURATION_S_MAX
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
-from worker_agent.tasks.owner.store.rows import RESIDENT, RestingKey
+from worker_agent.tasks.owner.store.rows import RESIDENT
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers

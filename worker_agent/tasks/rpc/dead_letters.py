@@ -10,7 +10,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
 from coordinator.common.model.errors import Refused
 from coordinator.features.tasks import model
-from worker_agent.tasks.dispatcher.queues import QueueEntry
+from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner

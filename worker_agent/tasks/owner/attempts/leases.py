@@ -12,9 +12,8 @@ from itertools import islice
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
-from worker_agent.tasks.dispatcher.instances import AttachedInstance, Offer
-from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
+from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
@@ -53,8 +52,9 @@ class Leases:
 
     # Starting
 
-    def start(self, entry: LiveTask, offer: Offer) -> None:
+    def start(self, entry: LiveTask, instance_id: str) -> None:
         """Claim a ready task, and send the assignment once that is durable."""
+        offer = self._dispatcher.pools[entry.pool].routing.offers[instance_id]
         instance = offer.instance
         row = self._table.row_of(entry)
         task = row.task
@@ -90,7 +90,7 @@ class Leases:
         offer.unsent.pop(attempt, None)
         attempt.offer = None
         attempt.heard_at_s = self._clock.monotonic()
-        is_still_offered = attempt.pool.offers.get(instance.id) is offer and not offer.status.is_draining
+        is_still_offered = attempt.pool.routing.offers.get(instance.id) is offer and not offer.status.is_draining
         if not is_still_offered:
             self.withdraw(attempt)
             return
@@ -98,7 +98,7 @@ class Leases:
         instance.claimed_s = min(instance.claimed_s, claimed_s)
         instance.send(message)
         if offer.demand.priority:  # The demand that the instance was told of has shrunk.
-            self._dispatcher.changed_pools.add(attempt.pool)
+            attempt.pool.needs_fill = True
 
     def adopt(self, entry: LiveTask, row: TaskRow) -> None:
         """Take over the attempt in a stored row, if its instance still holds it."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptMessage, AttemptReport, AttemptResult
-from worker_agent.tasks.dispatcher.load import VERSION_CHARS_MAX
+from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.owner.attempts.leases import Leases
 from worker_agent.tasks.owner.attempts.requests import Requests
@@ -58,7 +58,7 @@ class Receiver:
         now_ms = self._dispatcher.clock.wall_ms()
         was_idle = bool(attempt.report.idle_since_unix_ms)
         if bool(report.idle_since_unix_ms) != was_idle:
-            self._dispatcher.changed_pools.add(attempt.pool)
+            attempt.pool.needs_fill = True
         has_new_fault = report.provider_fault != attempt.report.provider_fault
         # Copy the report, because a reference to it would keep the whole received frame in memory.
         attempt.report = AttemptReport.FromString(report.SerializeToString())
@@ -84,7 +84,7 @@ class Receiver:
 
     def _on_provider_fault(self, attempt: OwnerAttempt, now_ms: int) -> None:
         """React to a model call that begins or ends a wait for its provider."""
-        self._dispatcher.changed_pools.add(attempt.pool)
+        attempt.pool.needs_fill = True
         if attempt.entry.line:  # The tasks behind it get their whole time to live once the wait is over.
             attempt.entry.line.held_until_ms = now_ms
         self._leases.tell_of_obstacle(attempt)

@@ -104,7 +104,7 @@ class Acceptance:
         # The queues as they are now say nothing of a delayed task, or of one that stops the task ahead of it.
         is_predictable = task.has_deadline and not is_delayed and not interrupts
         line_wait_s = self._line_wait_s(entry, row) if is_predictable else None
-        self._context.dispatcher.pool(task.pool).admit(entry, buffer, line_wait_s)
+        self._context.dispatcher.pool(task.pool).admission.check(entry, buffer, line_wait_s)
 
     def _line_wait_s(self, entry: LiveTask, row: TaskRow) -> float:
         line = self._lines.find(entry, row) if row.task.serial else None

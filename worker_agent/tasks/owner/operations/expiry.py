@@ -6,8 +6,8 @@ A deadline is final. A time to live is meant to shed a backlog, so it does not r
 from __future__ import annotations
 
 from coordinator.api.v1.journal_pb2 import TaskRow
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.reasons import Reasons

@@ -13,7 +13,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import SUSPENDED_KEY
 from worker_agent.data.state.generation import being_erased
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.schedules import Schedules, names_of

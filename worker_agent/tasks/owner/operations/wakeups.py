@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import assert_never
 
 from coordinator.common.model.keys import TIMER_PREFIX
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.expiry import Expiry
 from worker_agent.tasks.owner.operations.propagation import Propagation

@@ -16,8 +16,8 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.dispatcher.queues import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX

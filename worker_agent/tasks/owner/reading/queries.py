@@ -13,7 +13,7 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model
 from coordinator.features.tasks.children import ENTRY_PREFIX, Child
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle, questions
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Reasons

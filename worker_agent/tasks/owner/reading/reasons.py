@@ -12,9 +12,10 @@ from itertools import islice
 
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
 from coordinator.features.tasks.model import CAUSE
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.obstacles import cause_of
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.reasons import why_not_started
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.store.homes import Homes
@@ -63,7 +64,7 @@ class Reasons:
             return f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
         if task.outage_unix_ms:
             # If no instance could run the retry, the provider is not what the task waits for.
-            lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).usable_offers()
+            lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable()
             if not lacks_instance:
                 return f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}"
         if task.pauses and entry.is_suspended:
@@ -102,10 +103,10 @@ class Reasons:
         if entry.phase is Phase.STALLED:
             return "its shard does not confirm writes; see `clusterctl status`"
         if entry.phase is Phase.THROTTLED:
-            if entry.next_stage and self._dispatcher.is_user_backed_up(entry):
+            if entry.next_stage and self._dispatcher.pipelines.is_user_backed_up(entry):
                 return "back pressure: the next stage has a long line of this user's items"
             return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
-        return self._dispatcher.pool(entry.pool).waiting_reason(entry)
+        return why_not_started(self._dispatcher.pool(entry.pool), entry)
 
 
 def _running_reason(attempt: OwnerAttempt) -> str:

@@ -12,10 +12,11 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS
 from coordinator.features.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
-from worker_agent.tasks.owner.store.rows import AFTER_HEX, INDEX, RestingKey, index_key
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, INDEX, index_key
 
 
 class Index(enum.StrEnum):

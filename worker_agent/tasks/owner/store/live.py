@@ -13,9 +13,9 @@ from collections.abc import Collection
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
+from worker_agent.tasks.dispatcher.entries import QueueEntry, Source
 from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.pool import Pool
-from worker_agent.tasks.dispatcher.queues import QueueEntry, Source
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import UnsavedJournal
@@ -27,15 +27,13 @@ STORE_S = 0.75
 class LiveTask(QueueEntry):
     """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
 
-    __slots__ = ("attempt", "draft", "home", "is_resident", "is_suspended", "line", "resident")
+    __slots__ = ("attempt", "draft", "home", "is_suspended", "line", "resident")
 
     def __init__(self, task: Task, home: Home, source: Source) -> None:
         super().__init__(task, source)
         self.home = home
         self.line: Line | None = None
         self.attempt: OwnerAttempt | None = None
-        self.is_resident = task.resident_memory_mb > 0
-        """Whether it runs a resident program."""
         self.is_suspended = task.HasField("wait")
         self.resident = task.awaited_resident
         """The name of the resident that the task needs, if its last attempt said so."""

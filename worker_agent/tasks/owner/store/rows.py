@@ -22,8 +22,6 @@ TOKEN is the second half of a task's id. Numbers in keys have a fixed width, so 
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import JOURNAL_PREFIX
 
@@ -51,27 +49,6 @@ PAGE_ROWS = 200
 PAGE_BYTES = 1 << 20
 
 _TOKEN_START = len("0123456789abcdef-")
-
-
-class RestingKey(NamedTuple):
-    """What the `totals` row counts tasks by."""
-
-    pool: str
-    priority: int
-    kind: str
-    """The name of a state, "delayed", or "failing" for a resident."""
-    stage: str
-    """ "PIPELINE/INDEX", the name of a resident, or empty."""
-
-    @classmethod
-    def parse(cls, text: str) -> RestingKey:
-        """Read a stored key."""
-        pool, priority, kind, stage = text.split(" ")
-        return cls(pool=pool, priority=int(priority), kind=kind, stage=stage)
-
-    def encode(self) -> str:
-        """Return the key to store."""
-        return f"{self.pool} {self.priority} {self.kind} {self.stage}"
 
 
 def token_of(task_id: str) -> str:

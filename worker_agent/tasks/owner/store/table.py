@@ -13,13 +13,14 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.queues import Source
+from worker_agent.tasks.dispatcher.counts import DELAYED, RestingKey
+from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.indexes import INDEX_OF_STATE, Index, Indexes
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
-from worker_agent.tasks.owner.store.rows import LIVE, TASK, RestingKey, index_key, token_of
+from worker_agent.tasks.owner.store.rows import LIVE, TASK, index_key, token_of
 
 TASK_OVERHEAD_BYTES = 256
 """Added to each task's size for the storage limits, to account for its keys and its memory."""
@@ -193,6 +194,6 @@ class TaskTable:
 def _counted_as(task: Task) -> str:
     """Return the key under which a home's totals count a task that is not in memory."""
     is_delayed = task.state == lifecycle.WAITING and not task.HasField("wait")
-    kind = "delayed" if is_delayed else model.state_name(task.state)
+    kind = DELAYED if is_delayed else model.state_name(task.state)
     stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
     return RestingKey(pool=task.pool, priority=task.priority, kind=kind, stage=stage).encode()

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import TIMER_PREFIX
 from coordinator.features.tasks.model import NEVER_MS
-from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import token_of

@@ -19,6 +19,7 @@ from coordinator.features.monitoring.registry import CLUSTER, Subject
 from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from tests.support.drivers.owner import POOL, Fleet
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
+from worker_agent.tasks.dispatcher.reports import pool_samples
 
 A, B, WORK = Subject("pool", "a"), Subject("pool", "b"), Subject("pool", POOL)
 
@@ -59,7 +60,7 @@ class MeteredDriver(Fleet):
 
     def settle(self) -> None:
         super().settle()
-        report = self.worker.node.dispatcher.pool(POOL).meter.samples(self.clock.monotonic(), self.clock.wall_ms())
+        report = pool_samples(self.worker.node.dispatcher.pool(POOL), self.clock.monotonic(), self.clock.wall_ms())
         self.leader.monitor.on_heartbeat("s0", Heartbeat(dispatcher=DispatcherSamples(shards=1, pools=[report])))
 
     def start(self) -> None:

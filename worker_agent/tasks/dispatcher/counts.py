@@ -1,0 +1,100 @@
+"""Count the tasks of one pool, whether or not they are in memory. Pure.
+
+Invariant: no operation looks at all tasks, and nothing is kept for a user who has none.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable
+from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
+
+from coordinator.features.tasks.model import CLASSES, Priority
+from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
+
+Key = TypeVar("Key", bound=Hashable)
+
+DELAYED = "delayed"
+"""The `RestingKey.kind` of a task that is not due yet."""
+FAILING = "failing"
+"""The `RestingKey.kind` of a resident that keeps failing."""
+
+
+class RestingKey(NamedTuple):
+    """What an owner's `TaskTotals` counts the tasks by that are not in memory."""
+
+    pool: str
+    priority: int
+    kind: str
+    """The name of a state, DELAYED or FAILING."""
+    stage: str
+    """A pipeline stage as PIPELINE/INDEX, the name of a failing resident, or empty."""
+
+    @classmethod
+    def parse(cls, text: str) -> RestingKey:
+        """Read a stored key."""
+        pool, priority, kind, stage = text.split(" ")
+        return cls(pool=pool, priority=int(priority), kind=kind, stage=stage)
+
+    def encode(self) -> str:
+        """Return the key to store."""
+        return f"{self.pool} {self.priority} {self.kind} {self.stage}"
+
+
+class PhaseKey(Struct, frozen=True):
+    """What the tasks in memory are counted by."""
+
+    priority: Priority
+    stage: str
+    phase: Phase
+
+
+class TaskCounts:
+    """The numbers of one pool's tasks on this worker."""
+
+    def __init__(self) -> None:
+        self.in_memory = Counter[PhaseKey]()
+        self.resting = Counter[RestingKey]()
+        self.by_queue = Counter[str]()
+        """The tasks that count towards each queue's size limit."""
+        self.by_queue_and_user = Counter[tuple[str, str]]()
+        self.running_by_user = Counter[str]()
+
+    def on_move(self, entry: QueueEntry, phase: Phase | None) -> None:
+        """Count a task that is about to leave `entry.phase` for another."""
+        old = entry.phase
+        if old is not None:
+            self.in_memory[PhaseKey(entry.priority, entry.stage, old)] -= 1
+        if phase is not None:
+            self.in_memory[PhaseKey(entry.priority, entry.stage, phase)] += 1
+
+        if old is None and phase is not None:
+            self._count_queued(entry.queue, entry.user, 1)
+        elif old is not None and phase is None:
+            self._count_queued(entry.queue, entry.user, -1)
+
+        if old is not Phase.RUNNING and phase is Phase.RUNNING:
+            add_count(self.running_by_user, entry.user, 1)
+        elif old is Phase.RUNNING and phase is not Phase.RUNNING:
+            add_count(self.running_by_user, entry.user, -1)
+
+    def count_resting(self, key: RestingKey, user: str, change: int) -> None:
+        """Change the count of a user's tasks that are not in memory."""
+        self.resting[key] += change
+        if key.kind == DELAYED:  # They can all become due at once, so the queue must keep room for them.
+            self._count_queued(CLASSES[Priority(key.priority)].queue, user, change)
+
+    def _count_queued(self, queue: str, user: str, change: int) -> None:
+        self.by_queue[queue] += change
+        add_count(self.by_queue_and_user, (queue, user), change)
+
+
+def add_count(counts: Counter[Key], key: Key, change: int) -> None:
+    """Change a count, and forget it at zero, because users are unlimited in number."""
+    count = counts.get(key, 0) + change
+    if count:
+        counts[key] = count
+    else:
+        counts.pop(key, None)

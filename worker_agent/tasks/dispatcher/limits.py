@@ -1,0 +1,126 @@
+"""The rules that keep a ready task from a free slot. Pure.
+
+Invariant: a rule only delays a task. The task stays READY and keeps its place in its lane, and no slot is requested for
+it meanwhile.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.features.tasks.settings import PoolSettings
+from worker_agent.tasks.dispatcher import usage
+from worker_agent.tasks.dispatcher.context import PoolContext
+from worker_agent.tasks.dispatcher.counts import TaskCounts
+from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.instances import Claim
+from worker_agent.tasks.dispatcher.obstacles import Obstacles
+from worker_agent.tasks.dispatcher.queues import Lane
+from worker_agent.tasks.dispatcher.routing import Routing
+from worker_agent.tasks.recent_users import RecentUsers
+
+BACKGROUND_BURST_S = 0.1
+"""Background tasks may catch up on this much of their rate, so that a late timer does not lower it."""
+SLOTS_PER_KEPT_SLOT = 10
+"""In a shared pool, one slot in this many is kept from a user who holds all the rest."""
+
+
+class SlotLimits:
+    """The limits of one pool. It only reads the parts that it is given."""
+
+    def __init__(
+        self,
+        pool: str,
+        settings: PoolSettings,
+        context: PoolContext,
+        *,
+        routing: Routing,
+        counts: TaskCounts,
+        obstacles: Obstacles,
+        claims: Collection[Claim],
+    ) -> None:
+        self._pool = pool
+        self._settings = settings
+        self._clock = context.clock
+        self._others = context.others
+        self._pipelines = context.pipelines
+        self._routing = routing
+        self._counts = counts
+        self._obstacles = obstacles
+        self._claims = claims
+        self.submitters = RecentUsers()
+        self.background_at_s = -math.inf
+        """When the next background task may start."""
+
+    def hold_reason(self, entry: QueueEntry) -> str:
+        """Return why a ready task may not take a free slot, or ""."""
+        if entry.is_in_outage and self._has_enough_retries():
+            return "half of the slots are already trying a provider again"
+        if entry.next_stage and self._pipelines.is_backed_up(entry):
+            return "back pressure: the buffer of the next stage is full"
+        if entry.priority == BACKGROUND and self.background_at_s > self._clock.monotonic():
+            return f"the background queue is limited to {self._settings.background_per_s:g} tasks per second"
+        if self.has_full_share(entry.user):
+            return "the remaining slots are kept for other users"
+        return ""
+
+    def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
+        """Return whether a lane waits for a provider or a rate limit, so that more instances would not help."""
+        if lane.key.is_in_outage:
+            return self._routing.usable_slots() > 0
+        if lane.priority != BACKGROUND:
+            return False
+        # The rate limit lifts for a moment before each claim, so allow a margin. If a lane waits for slots instead,
+        # `background_at_s` falls a whole burst behind the clock.
+        margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s())
+        return self.background_at_s > now_s - margin_s
+
+    # Outages
+
+    def slots_in_outage(self) -> int:
+        """Return how many running tasks try a provider again, in a new attempt or from inside a step."""
+        in_place = {claim.entry for claim in self._claims if claim.report.provider_fault}
+        return len(self._obstacles.retrying | in_place)
+
+    def _has_enough_retries(self) -> bool:
+        """Return whether the retries of tasks in an outage hold half of the slots. The rest is kept for other tasks."""
+        if not self._obstacles.retrying:  # Calls that wait in place must not shut out the retries of another provider.
+            return False
+        in_outage = self.slots_in_outage() + self._others.use(usage.slots_in_outage(self._pool))
+        return in_outage >= self._routing.usable_slots() // 2
+
+    # One user's share
+
+    def has_full_share(self, user: str) -> bool:
+        """Return whether a user already holds 90 % of the slots of a pool that others use too.
+
+        Tasks are not preempted, so one user's long tasks could otherwise shut everyone else out.
+        """
+        running = self._counts.running_by_user.get(user, 0)
+        # A pool keeps no slot unless it has ten, so most users are cleared without a look at the instances.
+        if not user or running < SLOTS_PER_KEPT_SLOT - 1:
+            return False
+        usable = self._routing.usable()
+        is_shared_here = self.submitters.has_other_than(user, self._clock.monotonic())
+        if not is_shared_here and not any(offer.load.is_shared for offer in usable):
+            return False
+        slots = sum(offer.status.slots for offer in usable)
+        kept = slots // SLOTS_PER_KEPT_SLOT
+        if not kept or running < slots - kept:
+            return False
+        # Idle attempts hold no slots. Counting them takes a pass over all attempts, so it comes last.
+        idle = sum(claim.entry.user == user for claim in self._claims if claim.report.idle_since_unix_ms)
+        return running - idle >= slots - kept
+
+    # The background class
+
+    def on_background_claim(self, now_s: float) -> None:
+        """Count a started background task against the rate."""
+        self.background_at_s = max(self.background_at_s, now_s - BACKGROUND_BURST_S) + self._background_interval_s()
+
+    def _background_interval_s(self) -> float:
+        """Return the time between two background tasks. The dispatchers that have any share the rate equally."""
+        dispatchers = 1 + self._others.use(usage.background_dispatchers(self._pool))
+        return dispatchers / self._settings.background_per_s

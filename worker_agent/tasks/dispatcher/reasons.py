@@ -1,0 +1,43 @@
+"""Explain why a ready task has not started. Pure.
+
+Invariant: the part of a reason before its first "; " names no user and gives no advice. Alerts show only that part.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.dispatcher.pool import Pool
+from worker_agent.tasks.dispatcher.routing import count_free_slots, unfit_reason
+
+INSTANCES_SHOWN_MAX = 5
+
+
+def why_not_started(pool: Pool, entry: QueueEntry) -> str:
+    """Return the first thing that keeps a ready task from a slot."""
+    reason = pool.limits.hold_reason(entry) or _why_no_instance(pool, entry)
+    if reason:
+        return reason
+    if entry.priority != P0 and pool.settings.reserved_slots and count_free_slots(pool.routing.usable_for(entry)):
+        return "the remaining slots are reserved for P0"
+    others = sum(lane.size for lane in pool.ready.lanes.values() if lane.priority <= entry.priority) - 1
+    return f"no free slot in pool {pool.name}; other tasks queued at this priority or higher on its worker: {others}"
+
+
+def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
+    """Return why no instance can take a task even with a free slot, or ""."""
+    candidates = [offer for offer in pool.routing.offers.values() if entry.name in offer.names]
+    if entry.instance_id:
+        candidates = [offer for offer in candidates if offer.instance.id == entry.instance_id]
+        if not candidates:
+            return f"its resident runs on {entry.instance_id}, which does not offer {entry.name} in pool {pool.name}"
+    if not candidates:
+        advice = "start a worker with --app, unless the pool is autoscaled"
+        return f"no instance in pool {pool.name} offers {entry.name}; {advice}"
+    reasons = []
+    for offer in candidates:
+        reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry)
+        if not reason:
+            return ""
+        reasons.append(f"{offer.instance.id}: {reason}")
+    return "no instance can take it: " + "; ".join(reasons[:INSTANCES_SHOWN_MAX])
