@@ -99,7 +99,7 @@ class SimStore:
         if self.is_full:
             raise StoreFull("no space left on device")
 
-    # The protocol of replication/interface.py
+    # The protocol of storage/operations.py
 
     def position(self) -> StorePosition:
         now = self.now

@@ -22,31 +22,33 @@ from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.drivers.replica import perform
 from worker_agent.data.replication.idle import IdleShards
 from worker_agent.data.replication.interface import (
-    AppendRecords,
-    ApplyLog,
     Assigned,
     Barrier,
     PeerConnected,
     PeerLost,
     PeerMessage,
     PrepareEpoch,
-    ReadChunk,
-    ReadLog,
     ReplicaEvent,
     ReplicaRole,
     ReplicaStep,
     ReportReplica,
-    SeeEpoch,
     SendToPeer,
     Settle,
     ShardView,
-    StoreDone,
-    StoreFailed,
-    StoreOperation,
     Submit,
 )
 from worker_agent.data.replication.replica import Replica
 from worker_agent.data.storage.interface import Digest, LogRecord
+from worker_agent.data.storage.operations import (
+    AppendRecords,
+    ApplyLog,
+    ReadChunk,
+    ReadLog,
+    SeeEpoch,
+    StoreDone,
+    StoreFailed,
+    StoreOperation,
+)
 
 if TYPE_CHECKING:
     from tests.sim.replica.world import World

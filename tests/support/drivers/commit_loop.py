@@ -9,7 +9,9 @@ from pathlib import Path
 
 from coordinator.common.model import HASH_SPACE
 from tests.unit.worker_agent.data.storage.test_store import record
-from worker_agent.data.replication.interface import (
+from worker_agent.data.storage.commit_loop import LOG_BYTES, CommitLoop
+from worker_agent.data.storage.files import store_path
+from worker_agent.data.storage.operations import (
     AppendRecords,
     ApplyLog,
     Flushed,
@@ -17,8 +19,6 @@ from worker_agent.data.replication.interface import (
     StoreFailed,
     StoreOperation,
 )
-from worker_agent.data.storage.commit_loop import LOG_BYTES, CommitLoop
-from worker_agent.data.storage.files import store_path
 from worker_agent.data.storage.pools import Pools
 from worker_agent.data.storage.queue import StoreQueue
 from worker_agent.data.storage.store import DEFAULT_SETTINGS, ShardStore, create_store

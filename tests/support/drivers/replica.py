@@ -16,35 +16,37 @@ from tests.sim.replica.store import SimStore, payload_of
 from tests.support.fakes.store import ModelStore
 from worker_agent.data.replication.core import Protections
 from worker_agent.data.replication.interface import (
-    AppendRecords,
-    ApplyLog,
     Assigned,
-    BeginCopy,
-    FinishCopy,
-    MergeChunk,
     PeerConnected,
     PeerLost,
     PeerMessage,
-    ReadChunk,
-    ReadLog,
     ReplicaAction,
     ReplicaEvent,
     ReplicaRole,
     ReplicaSettings,
     ReportReplica,
-    SeeEpoch,
     SendToPeer,
     Settle,
     ShardView,
-    StoreDone,
-    StoreFailed,
-    StoreOperation,
     Submit,
-    TruncateLog,
-    TryWrite,
 )
 from worker_agent.data.replication.replica import Replica
 from worker_agent.data.storage.interface import Digest
+from worker_agent.data.storage.operations import (
+    AppendRecords,
+    ApplyLog,
+    BeginCopy,
+    FinishCopy,
+    MergeChunk,
+    ReadChunk,
+    ReadLog,
+    SeeEpoch,
+    StoreDone,
+    StoreFailed,
+    StoreOperation,
+    TruncateLog,
+    TryWrite,
+)
 
 SHARD = 7
 TIMES = ReplicaSettings()

@@ -19,21 +19,7 @@ from itertools import dropwhile
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from worker_agent.data.replication.core import Core
-from worker_agent.data.replication.interface import (
-    AppendRecords,
-    ApplyLog,
-    BeginCopy,
-    FinishCopy,
-    MergeChunk,
-    Progress,
-    ReadLog,
-    ReplicaRole,
-    ReportReplica,
-    SeeEpoch,
-    ShardView,
-    StoreDone,
-    TruncateLog,
-)
+from worker_agent.data.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
 from worker_agent.data.replication.messages import (
     chunk_from_proto,
     digest_from_proto,
@@ -43,6 +29,17 @@ from worker_agent.data.replication.messages import (
     to_us,
 )
 from worker_agent.data.storage.interface import Digest, LogRecord
+from worker_agent.data.storage.operations import (
+    AppendRecords,
+    ApplyLog,
+    BeginCopy,
+    FinishCopy,
+    MergeChunk,
+    ReadLog,
+    SeeEpoch,
+    StoreDone,
+    TruncateLog,
+)
 
 
 class BackupRole:

@@ -19,7 +19,10 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.shard import Fork
-from worker_agent.data.replication.interface import (
+from worker_agent.data.replication.interface import ReplicaAction, ReplicaRole, ReplicaSettings, SendToPeer, ShardView
+from worker_agent.data.replication.messages import ReceivedHandoff
+from worker_agent.data.storage.interface import Digest, LogRecord, StoreFull, StorePosition
+from worker_agent.data.storage.operations import (
     AppendRecords,
     ApplyLog,
     BeginCopy,
@@ -27,20 +30,13 @@ from worker_agent.data.replication.interface import (
     MergeChunk,
     ReadChunk,
     ReadLog,
-    ReplicaAction,
-    ReplicaRole,
-    ReplicaSettings,
     SeeEpoch,
-    SendToPeer,
-    ShardView,
     StoreDone,
     StoreFailed,
     StoreOperation,
     TruncateLog,
     TryWrite,
 )
-from worker_agent.data.replication.messages import ReceivedHandoff
-from worker_agent.data.storage.interface import Digest, LogRecord, StoreFull, StorePosition
 
 STORE_RETRY_S = 0.5
 """Delay before retrying after a store failure, such as a full disk."""

@@ -29,19 +29,11 @@ from worker_agent.data.replication.core import NEVER, Core
 from worker_agent.data.replication.follower import Phase, Tail
 from worker_agent.data.replication.handoff import HandoffPreparation, handoff_message, send_handoff
 from worker_agent.data.replication.in_flight import InFlight
-from worker_agent.data.replication.interface import (
-    AppendRecords,
-    ApplyLog,
-    Barrier,
-    Progress,
-    ReportReplica,
-    ShardView,
-    Submit,
-    TruncateLog,
-)
+from worker_agent.data.replication.interface import Barrier, Progress, ReportReplica, ShardView, Submit
 from worker_agent.data.replication.messages import record_bytes, to_us
 from worker_agent.data.replication.streams import Streams
 from worker_agent.data.storage.interface import LogRecord, StoreFull
+from worker_agent.data.storage.operations import AppendRecords, ApplyLog, TruncateLog
 
 BARRIERS_MAX = 10_000
 WAKE_S_MIN = 0.002

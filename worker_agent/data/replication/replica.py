@@ -34,18 +34,13 @@ from worker_agent.data.replication.backup import BackupRole
 from worker_agent.data.replication.core import LONG_AGO, Core, Protections
 from worker_agent.data.replication.follower import CopyProgress, Follower
 from worker_agent.data.replication.interface import (
-    AppendRecords,
-    ApplyLog,
     Assigned,
     Barrier,
-    Flushed,
     PeerConnected,
     PeerLost,
     PeerMessage,
     PrepareEpoch,
     Progress,
-    ReadChunk,
-    ReadLog,
     ReplicaAction,
     ReplicaEvent,
     ReplicaRole,
@@ -54,11 +49,18 @@ from worker_agent.data.replication.interface import (
     ReportReplica,
     Settle,
     ShardView,
-    StoreDone,
-    StoreFailed,
     Submit,
 )
 from worker_agent.data.replication.primary import Primary
+from worker_agent.data.storage.operations import (
+    AppendRecords,
+    ApplyLog,
+    Flushed,
+    ReadChunk,
+    ReadLog,
+    StoreDone,
+    StoreFailed,
+)
 
 LAG_CHECK_INTERVAL_S = 0.05
 """Interval between checks for lagging followers. The lag timeout is about a second."""

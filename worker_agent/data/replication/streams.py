@@ -23,9 +23,10 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from worker_agent.data.replication.core import LONG_AGO, Core
 from worker_agent.data.replication.follower import COPY_CHUNKS_MAX, Copy, Follower, Phase, Tail, fit_message
-from worker_agent.data.replication.interface import ReadChunk, ReadLog, ShardView, StoreDone
+from worker_agent.data.replication.interface import ShardView
 from worker_agent.data.replication.messages import ReceivedHandoff, fill_chunk, fill_digest, records_to_proto, to_us
 from worker_agent.data.storage.interface import LogRecord
+from worker_agent.data.storage.operations import ReadChunk, ReadLog, StoreDone
 
 LOG_FOR_EMPTY_MAX = 100
 """An empty replica gets a copy instead of the log if the log has more records than this."""

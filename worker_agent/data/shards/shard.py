@@ -19,23 +19,17 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.codec import fork_to_proto
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.data.replication import interface
-from worker_agent.data.replication.interface import (
-    Flushed,
-    Progress,
-    ReplicaRole,
-    ReportReplica,
-    ShardView,
-    StoreDone,
-    StoreFailed,
-)
+from worker_agent.data.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
 from worker_agent.data.replication.replica import Replica
 from worker_agent.data.shards.context import ShardContext
 from worker_agent.data.shards.integrity import StoreIntegrity
 from worker_agent.data.shards.opening import FoundStore, StoreOpener, find_store
 from worker_agent.data.shards.record_time import RecordTime
 from worker_agent.data.state.interface import NodeAddress
+from worker_agent.data.storage import operations
 from worker_agent.data.storage.database import has_space_for_copy
 from worker_agent.data.storage.interface import Reader
+from worker_agent.data.storage.operations import Flushed, StoreDone, StoreFailed
 from worker_agent.data.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
 from worker_agent.data.storage.retention import describe_store
 
@@ -285,7 +279,7 @@ class LocalShard:
                         self._is_lost, self._summary = True, None
                         _log.warning("shard %d: this replica is lost: %s", self.view.shard_id, action.reason)
                     self._report(action)
-                case interface.ReadChunk():
+                case operations.ReadChunk():
                     self._read_chunk(action, self._context.copy_rate.reserve(self._loop.time(), CHUNK_BYTES))
                 case _:
                     assert self._queue is not None, "a replica has a store"
@@ -335,12 +329,12 @@ class LocalShard:
         return self.view.in_sync == (self._context.node_id,)
 
     def _abandon(self, error: CorruptData) -> None:
-        self.feed(StoreFailed(interface.SeeEpoch(0), error, None))
+        self.feed(StoreFailed(operations.SeeEpoch(0), error, None))
 
     def report_corruption(self, error: CorruptData) -> bool:
         return self.integrity.report_corruption(error)
 
-    def _read_chunk(self, action: interface.ReadChunk, offset: int) -> None:
+    def _read_chunk(self, action: operations.ReadChunk, offset: int) -> None:
         if self._queue is None or self._replica is None:
             return
         delay_s = self._context.copy_rate.delay_s(self._loop.time(), offset)

@@ -29,13 +29,13 @@ from typing import Any, TypeVar, assert_never, cast
 from msgspec import structs
 
 from coordinator.common.model.errors import CoordinatorError, CorruptData
-from worker_agent.data.replication import interface
-from worker_agent.data.replication.interface import Flushed, StoreDone, StoreFailed
+from worker_agent.data.storage import operations
 from worker_agent.data.storage.buffer import WriteBuffer, is_small_batch
 from worker_agent.data.storage.commit_log import RedoEntry
 from worker_agent.data.storage.commit_loop import CommitLoop
 from worker_agent.data.storage.database import SyncFailed
 from worker_agent.data.storage.interface import Reader, StoreFull, StoreStats
+from worker_agent.data.storage.operations import Flushed, StoreDone, StoreFailed
 from worker_agent.data.storage.purge import copy_rows, discard_copy, swap
 from worker_agent.data.storage.reopen import copy_wal, reopen_store
 from worker_agent.data.storage.retention import preserve_store
@@ -85,10 +85,10 @@ class StoreQueue:
         self._pool = commits.pools.stores
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
-        self._queued: deque[interface.StoreOperation | _Call] = deque()
+        self._queued: deque[operations.StoreOperation | _Call] = deque()
         self._running: asyncio.Future[Any] | None = None
         """The flush or operation in progress."""
-        self._logging: interface.AppendRecords | None = None
+        self._logging: operations.AppendRecords | None = None
         """The append that is waiting for the commit loop."""
         self._has_failed = False
         """Set from a failed write until a direct append renews the log token, which invalidates what it left behind."""
@@ -97,7 +97,7 @@ class StoreQueue:
         self._flush_retry_at = 0.0
         self._stats: StoreStats | None = None
         """The statistics of the database, until it changes."""
-        self._chunk_reads: deque[interface.ReadChunk] = deque()
+        self._chunk_reads: deque[operations.ReadChunk] = deque()
         self._reading: asyncio.Future[StoreDone] | None = None
         self._is_reading_dropped = False
         self._long_reads: set[asyncio.Future[Any]] = set()
@@ -119,10 +119,10 @@ class StoreQueue:
         """Return the store's reader, or None while it is being reopened. Do not hold it across an `await`."""
         return self.buffer.reader() if self._is_readable else None
 
-    def put(self, operation: interface.StoreOperation) -> None:
+    def put(self, operation: operations.StoreOperation) -> None:
         """Queue an operation. Call `start` to run it."""
         # A chunk must include all rows applied so far, so it may have to wait for a flush.
-        if isinstance(operation, interface.ReadChunk) and not self.buffer.is_dirty:
+        if isinstance(operation, operations.ReadChunk) and not self.buffer.is_dirty:
             self._chunk_reads.append(operation)
         else:
             self._queued.append(operation)
@@ -207,14 +207,14 @@ class StoreQueue:
 
     # Buffered operations
 
-    def _try_buffered(self, operation: interface.StoreOperation | _Call) -> bool:
+    def _try_buffered(self, operation: operations.StoreOperation | _Call) -> bool:
         """Start or complete an operation without a transaction. Returns False if it has to run on the store."""
-        if isinstance(operation, interface.AppendRecords):
+        if isinstance(operation, operations.AppendRecords):
             return self._may_buffer and self._try_append(operation)
-        if isinstance(operation, interface.ApplyLog):
+        if isinstance(operation, operations.ApplyLog):
             self._is_copying = operation.keeps_tombstones
             return self._may_buffer and self._try_apply(operation)
-        if isinstance(operation, interface.ReadLog) and (records := self.buffer.records_from(operation.first)):
+        if isinstance(operation, operations.ReadLog) and (records := self.buffer.records_from(operation.first)):
             self._on_event(StoreDone(operation, self.buffer.position, records=tuple(records)))
             return True
         return False
@@ -223,7 +223,7 @@ class StoreQueue:
     def _may_buffer(self) -> bool:
         return not (self._has_failed or self._is_copying) and self.store.can_use_commit_log
 
-    def _try_append(self, operation: interface.AppendRecords) -> bool:
+    def _try_append(self, operation: operations.AppendRecords) -> bool:
         records, position = operation.records, self.buffer.position
         if not records or records[0].sequence != position.last + 1 or not is_small_batch(records):
             return False
@@ -254,7 +254,7 @@ class StoreQueue:
             self._fail(operation, error)
         self.start()
 
-    def _try_apply(self, operation: interface.ApplyLog) -> bool:
+    def _try_apply(self, operation: operations.ApplyLog) -> bool:
         buffer = self.buffer
         if not buffer.apply(operation.up_to):
             return False
@@ -292,12 +292,12 @@ class StoreQueue:
                 self._on_event(Flushed(self.store.digest()))
         else:
             self._flush_retry_at = self._loop.time() + FLUSH_RETRY_S
-            self._fail(interface.TryWrite(), error)
+            self._fail(operations.TryWrite(), error)
         self.start()
 
     # Direct operations
 
-    def _run_direct(self, operation: interface.StoreOperation | _Call) -> None:
+    def _run_direct(self, operation: operations.StoreOperation | _Call) -> None:
         if self.buffer.is_dirty and self._needs_flush(operation):
             self._queued.appendleft(operation)
             self._flush()
@@ -308,16 +308,16 @@ class StoreQueue:
         else:
             work, self._stats = partial(_perform, self.store, operation), None
         # Time only small writes, since copies are slow even on a good disk.
-        if isinstance(operation, interface.AppendRecords | interface.ApplyLog | interface.SeeEpoch):
+        if isinstance(operation, operations.AppendRecords | operations.ApplyLog | operations.SeeEpoch):
             work = partial(self._timed, work)
-        pool = self._commits.pools.copies if isinstance(operation, interface.MergeChunk) else self._pool
+        pool = self._commits.pools.copies if isinstance(operation, operations.MergeChunk) else self._pool
         self._running = self._loop.run_in_executor(pool, work)
         self._running.add_done_callback(partial(self._on_direct, operation))
 
-    def _needs_flush(self, operation: interface.StoreOperation | _Call) -> bool:
+    def _needs_flush(self, operation: operations.StoreOperation | _Call) -> bool:
         if isinstance(operation, _Call):
             return operation.flushes and not self._has_failed
-        return not isinstance(operation, interface.SeeEpoch | interface.ReadLog)
+        return not isinstance(operation, operations.SeeEpoch | operations.ReadLog)
 
     def _timed(self, write: Callable[[], Result]) -> Result:
         self._writing_since = self._loop.time()
@@ -326,7 +326,7 @@ class StoreQueue:
         finally:
             self._writing_since = None
 
-    def _on_direct(self, operation: interface.StoreOperation | _Call, done: asyncio.Future[Any]) -> None:
+    def _on_direct(self, operation: operations.StoreOperation | _Call, done: asyncio.Future[Any]) -> None:
         self._running, error = None, done.exception()
         self.buffer.refresh(self.store)
         if isinstance(operation, _Call):
@@ -334,16 +334,16 @@ class StoreQueue:
         elif error is not None:
             self._fail(operation, error)
         elif not self._is_closed:
-            self._has_failed &= not isinstance(operation, interface.AppendRecords)
+            self._has_failed &= not isinstance(operation, operations.AppendRecords)
             self._on_event(structs.replace(done.result(), position=self.buffer.position))
         self.start()
 
     # Failures
 
-    def _fail(self, operation: interface.StoreOperation, error: BaseException) -> None:
+    def _fail(self, operation: operations.StoreOperation, error: BaseException) -> None:
         assert isinstance(error, Exception)
-        self._has_failed |= not isinstance(operation, interface.ReadChunk | interface.ReadLog)
-        if not isinstance(operation, interface.ReadChunk):
+        self._has_failed |= not isinstance(operation, operations.ReadChunk | operations.ReadLog)
+        if not isinstance(operation, operations.ReadChunk):
             self._drop()
         if self._is_closed:
             return
@@ -392,7 +392,7 @@ class StoreQueue:
             self._on_event(failed)
             self.start()
 
-    def _on_chunk(self, chunk: interface.ReadChunk, done: asyncio.Future[StoreDone]) -> None:
+    def _on_chunk(self, chunk: operations.ReadChunk, done: asyncio.Future[StoreDone]) -> None:
         is_dropped, self._reading, self._is_reading_dropped = self._is_reading_dropped, None, False
         error = done.exception()
         if is_dropped:
@@ -426,7 +426,7 @@ class StoreQueue:
             await self._loop.run_in_executor(self._pool, partial(self.store.close, checkpoints=checkpoints))
 
 
-def _cancel(dropped: Iterable[interface.StoreOperation | _Call]) -> None:
+def _cancel(dropped: Iterable[operations.StoreOperation | _Call]) -> None:
     for operation in dropped:
         if isinstance(operation, _Call):
             operation.future.cancel()
@@ -441,32 +441,32 @@ def _resolve(future: asyncio.Future[Any], outcome: object) -> None:
         future.set_result(outcome)
 
 
-def _perform(store: ShardStore, operation: interface.StoreOperation) -> StoreDone:
+def _perform(store: ShardStore, operation: operations.StoreOperation) -> StoreDone:
     done = StoreDone(operation, store.position())
     match operation:
-        case interface.SeeEpoch(epoch):
+        case operations.SeeEpoch(epoch):
             store.see_epoch(epoch)
             store.release_memory()
-        case interface.AppendRecords(records):
+        case operations.AppendRecords(records):
             store.append(records)
-        case interface.TruncateLog(last):
+        case operations.TruncateLog(last):
             store.truncate(last)
-        case interface.ApplyLog(up_to, keeps_tombstones):
+        case operations.ApplyLog(up_to, keeps_tombstones):
             digest = store.apply(up_to, keeps_tombstones=keeps_tombstones)
             return StoreDone(operation, store.position(), digest=digest)
-        case interface.ReadLog(_, first):
+        case operations.ReadLog(_, first):
             records = tuple(store.read_log(first, records_max=READ_RECORDS_MAX, bytes_max=READ_BYTES_MAX))
             return structs.replace(done, records=records)
-        case interface.ReadChunk(_, cursor):
+        case operations.ReadChunk(_, cursor):
             return structs.replace(done, chunk=store.read_chunk(cursor, bytes_max=CHUNK_BYTES))
-        case interface.BeginCopy(start, start_epoch):
+        case operations.BeginCopy(start, start_epoch):
             preserve_store(store)
             store.begin_copy(start, start_epoch)
-        case interface.MergeChunk(chunk):
+        case operations.MergeChunk(chunk):
             store.merge_chunk(chunk)
-        case interface.FinishCopy():
+        case operations.FinishCopy():
             store.finish_copy()
-        case interface.TryWrite():
+        case operations.TryWrite():
             store.try_write()
         case _:
             assert_never(operation)

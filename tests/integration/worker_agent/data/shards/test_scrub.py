@@ -13,9 +13,9 @@ from coordinator.common.model import HASH_SPACE, ManualClock
 from coordinator.common.model.errors import CorruptData
 from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
-from worker_agent.data.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.data.shards.integrity import ScrubStats
 from worker_agent.data.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, batch_count
+from worker_agent.data.storage.operations import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.data.storage.queue import StoreQueue
 from worker_agent.data.storage.scan import SCRUB_ROWS
 from worker_agent.data.storage.store import ShardStore, create_store

@@ -21,17 +21,7 @@ from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
 from worker_agent.data.replication import core, follower
 from worker_agent.data.replication.idle import IdleShards
-from worker_agent.data.replication.interface import (
-    PeerConnected,
-    PeerMessage,
-    ReadLog,
-    ReplicaRole,
-    ReplicaSettings,
-    SeeEpoch,
-    ShardView,
-    StoreDone,
-    StoreFailed,
-)
+from worker_agent.data.replication.interface import PeerConnected, PeerMessage, ReplicaRole, ReplicaSettings, ShardView
 from worker_agent.data.shards import shard as shard_module
 from worker_agent.data.shards.context import CopyRate, ShardContext
 from worker_agent.data.shards.host import Shards
@@ -43,6 +33,7 @@ from worker_agent.data.storage import queue as store_queue
 from worker_agent.data.storage.commit_log import CommitLog
 from worker_agent.data.storage.database import SyncFailed
 from worker_agent.data.storage.interface import LogRecord
+from worker_agent.data.storage.operations import ReadLog, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.data.storage.queue import StoreQueue
 from worker_agent.data.storage.reopen import copy_wal, reopen_store
 from worker_agent.data.storage.store import ShardStore, StoreSettings, create_store

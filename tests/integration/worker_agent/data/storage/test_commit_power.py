@@ -18,8 +18,8 @@ import pytest
 from tests.integration.worker_agent.data.storage.test_store_power import Disk, recorded, say
 from tests.support.drivers.commit_loop import QueuedStore, queued_stores
 from tests.unit.worker_agent.data.storage.test_commit_loop import recovered_keys
-from worker_agent.data.replication.interface import TruncateLog
 from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME
+from worker_agent.data.storage.operations import TruncateLog
 from worker_agent.data.storage.pools import Pools
 
 pytestmark = pytest.mark.campaign

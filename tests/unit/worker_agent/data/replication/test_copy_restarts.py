@@ -9,8 +9,9 @@ import pytest
 from coordinator.common.model import Monotonic
 from tests.sim.replica.store import SimStore
 from tests.support.drivers.replica import TIMES, Cluster, Node
-from worker_agent.data.replication.interface import BeginCopy, PeerMessage
+from worker_agent.data.replication.interface import PeerMessage
 from worker_agent.data.replication.streams import CHUNK_TIMEOUT_FACTOR
+from worker_agent.data.storage.operations import BeginCopy
 
 
 def start_copy(rows: int) -> tuple[Cluster, Node, Node]:

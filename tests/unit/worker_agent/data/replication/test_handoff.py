@@ -9,7 +9,8 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary
 from tests.support.drivers.replica import PROMISE_S, TIMES, Cluster, Node
 from worker_agent.data.replication.handoff import QUIET_S
-from worker_agent.data.replication.interface import ApplyLog, PeerMessage, PrepareEpoch, Progress, SeeEpoch, StoreFailed
+from worker_agent.data.replication.interface import PeerMessage, PrepareEpoch, Progress
+from worker_agent.data.storage.operations import ApplyLog, SeeEpoch, StoreFailed
 
 
 def stop(cluster: Cluster, node: Node) -> None:

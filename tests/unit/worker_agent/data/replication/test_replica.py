@@ -15,16 +15,9 @@ from tests.support.drivers.replica import PROMISE_S, SHARD, TIMES, Cluster, Node
 from worker_agent.data.replication import follower as replica_follower
 from worker_agent.data.replication import in_flight
 from worker_agent.data.replication.follower import COPY_CHUNKS_MAX
-from worker_agent.data.replication.interface import (
-    AppendRecords,
-    Barrier,
-    PeerConnected,
-    PeerMessage,
-    Progress,
-    SendToPeer,
-    StoreFailed,
-)
+from worker_agent.data.replication.interface import Barrier, PeerConnected, PeerMessage, Progress, SendToPeer
 from worker_agent.data.storage.interface import LogRecord
+from worker_agent.data.storage.operations import AppendRecords, StoreFailed
 
 
 def test_a_write_is_acknowledged_when_it_is_on_all_disks_and_applied() -> None:

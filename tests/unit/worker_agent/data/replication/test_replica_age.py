@@ -9,9 +9,10 @@ import pytest
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from tests.support.drivers.replica import SHARD, Cluster
-from worker_agent.data.replication.interface import BeginCopy, PeerMessage
+from worker_agent.data.replication.interface import PeerMessage
 from worker_agent.data.replication.messages import fill_chunk
 from worker_agent.data.storage.interface import CopyChunk, StoreFull
+from worker_agent.data.storage.operations import BeginCopy
 
 
 def test_new_primary_reports_its_staleness_until_it_serves() -> None:

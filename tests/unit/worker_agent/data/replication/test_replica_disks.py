@@ -9,8 +9,9 @@ from coordinator.common.model.errors import OutcomeUnknown
 from tests.sim.replica.store import SimStore
 from tests.support.drivers.replica import PROMISE_S, TIMES, Cluster
 from worker_agent.data.replication.core import WRITE_PROBE_INTERVAL_S
-from worker_agent.data.replication.interface import ReadChunk, ReplicaRole, ReportReplica
+from worker_agent.data.replication.interface import ReplicaRole, ReportReplica
 from worker_agent.data.storage.interface import StoreFull
+from worker_agent.data.storage.operations import ReadChunk
 
 
 def test_a_full_disk_refuses_writes_and_serves_reads() -> None:

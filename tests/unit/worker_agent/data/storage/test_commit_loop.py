@@ -19,7 +19,10 @@ from tests.support.drivers.commit_loop import commit_loop, queued_stores
 from tests.support.waiting import WAIT_S
 from tests.unit.worker_agent.data.storage.test_store import record, scrub
 from tests.unit.worker_agent.data.storage.test_store_corruption import failure, flip, small
-from worker_agent.data.replication.interface import (
+from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME, CommitLog
+from worker_agent.data.storage.database import BULK_RECORD_BYTES, SyncFailed
+from worker_agent.data.storage.interface import Reader, StoreFull
+from worker_agent.data.storage.operations import (
     AppendRecords,
     ApplyLog,
     BeginCopy,
@@ -29,9 +32,6 @@ from worker_agent.data.replication.interface import (
     TruncateLog,
     TryWrite,
 )
-from worker_agent.data.storage.commit_log import COMMIT_LOG_NAME, CommitLog
-from worker_agent.data.storage.database import BULK_RECORD_BYTES, SyncFailed
-from worker_agent.data.storage.interface import Reader, StoreFull
 from worker_agent.data.storage.retention import SET_ASIDE, move_store
 from worker_agent.data.storage.store import ShardStore, create_store, delete_store
 
