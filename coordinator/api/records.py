@@ -263,6 +263,9 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     delivers_thread: str = ""
     """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this
     id also accepts this task, with the event's `position` and `event_id` as its arguments."""
+    summarizes_threads: bool = False
+    """The write that ends a turn whose history was too long also accepts this task, with the `thread` as an
+    argument."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2469,6 +2472,56 @@ class SplitShardResponse(Record, proto="cluster.SplitShardResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class OpenTurn(Record, proto="thread.OpenTurn"):
+    """A turn that has not ended."""
+
+    id: str = ""
+    """The task's id."""
+    position: int = 0
+    """The position of its user's message."""
+    has_started: bool = False
+    """It has run, or another turn has taken its message."""
+    taker: str = ""
+    """The turn that has taken its message."""
+    needs_answer: bool = False
+    """It waits for an answer to an approval."""
+    superseded_by: int = 0
+    """The position of the rewind or reset that has cancelled it, or 0. It is about to end."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class Thread(Record, proto="thread.Thread"):
+    """A conversation of one user."""
+
+    id: str = ""
+    """Chosen by whoever writes to it first."""
+    title: str = ""
+    """The beginning of its first message, unless it has been changed."""
+    task: str = ""
+    """The task of its first turn. A token that lists tasks reaches only their threads."""
+    created_unix_ms: int = 0
+    """When its first event was stored."""
+    updated_unix_ms: int = 0
+    """When a message was last posted to it, by the user or by a task that was not asked."""
+    length: int = 0
+    """The position of its last event."""
+    turns: Sequence[OpenTurn] = field(default_factory=list)
+    """The turns that have not ended, oldest first. Not stored."""
+    last_summary: int = 0
+    """The position of its latest summary that is not superseded, or 0."""
+    last_rewind: int = 0
+    """The position of its latest rewind or reset, or 0."""
+    last_reset: int = 0
+    """The position of its latest reset, or 0."""
+    last_posted: int = 0
+    """The position of the latest message that was posted, by the user or by a task that was not asked."""
+    last_turn: int = 0
+    """The position of the user's latest message, which may be superseded; 0 if there is none."""
+    has_resident: bool = False
+    """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ToolCall(Record, proto="thread.ToolCall"):
     """A model's request to run a tool."""
 
@@ -2481,19 +2534,34 @@ class ToolCall(Record, proto="thread.ToolCall"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadSpan(Record, proto="thread.ThreadSpan"):
+    """The events from `start` until before `end`, except for those in `kept`. Turns can overlap, so a span of
+    whole turns may have to leave some events out."""
+
+    start: int = 0
+    """The first position."""
+    end: int = 0
+    """The position after the last."""
+    kept: Sequence[int] = field(default_factory=list)
+    """In ascending order."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """One entry of a transcript, or a draft. Which fields are set depends on the type."""
 
     type: str = ""
     """"user": a message, which starts a turn. "assistant": a finished message, with any reasoning and tool calls.
     "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
-    ended. "end": the turn has ended. "draft": more of an assistant's message that is still being written. It is
-    not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It is not stored
-    either."""
+    ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
+    message. "reset": the same for the whole conversation before it. "summary": its text stands for the events
+    that it `covers` in a model's history. "draft": more of an assistant's message that is still being written.
+    It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It is not
+    stored either."""
     position: int = 0
     """Starts at 1. It is the cursor for reading on. A draft has none."""
     id: str = ""
-    """Unique within the thread. A draft has the id that its finished message gets."""
+    """Unique among the events that are not superseded. A draft has the id that its finished message gets."""
     turn: str = ""
     """The id of the task that it belongs to."""
     unix_ms: int = 0
@@ -2528,42 +2596,21 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """The draft replaces the earlier ones with its id. Otherwise it continues them."""
     finish_reason: str = ""
     """On "end": "length" or "content_filter" if the reply ends where a model was cut off."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class OpenTurn(Record, proto="thread.OpenTurn"):
-    """A turn that has not ended."""
-
-    id: str = ""
-    """The task's id."""
-    position: int = 0
-    """The position of its user's message."""
-    has_started: bool = False
-    """It has run, or another turn has taken its message."""
-    taker: str = ""
-    """The turn that has taken its message."""
-    needs_answer: bool = False
-    """It waits for an answer to an approval."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class Thread(Record, proto="thread.Thread"):
-    """A conversation of one user."""
-
-    id: str = ""
-    """Chosen by whoever writes to it first."""
-    title: str = ""
-    """The beginning of its first message."""
-    task: str = ""
-    """The task of its first turn. A token that lists tasks reaches only their threads."""
-    created_unix_ms: int = 0
-    """When its first event was stored."""
-    updated_unix_ms: int = 0
-    """When a message was last posted to it, by the user or by a task that was not asked."""
-    length: int = 0
-    """The position of its last event."""
-    turns: Sequence[OpenTurn] = field(default_factory=list)
-    """The turns that have not ended, oldest first. Not stored."""
+    turn_position: int = 0
+    """The position of its turn's message. An event that is part of no turn has its own position here."""
+    superseded_by: int = 0
+    """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event
+    as it was stored, and must apply the `covers` of later rewinds and resets itself."""
+    covers: ThreadSpan = field(default_factory=ThreadSpan._absent)
+    """The events that a rewind, a reset or a summary applies to."""
+    previous_summary: int = 0
+    """On "summary": the position of the summary that it continues, or 0."""
+    tool_names: Sequence[str] = field(default_factory=list)
+    """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
+    is_withdrawn: bool = False
+    """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
+    outlasts_messages: bool = False
+    """On "approval": a later message does not withdraw it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2577,6 +2624,35 @@ class ThreadList(Record, proto="thread.ThreadList"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadMatch(Record, proto="thread.ThreadMatch"):
+    """A message that a search has found."""
+
+    thread: str = ""
+    """The id of its thread."""
+    title: str = ""
+    """That thread's title."""
+    position: int = 0
+    """Its position there."""
+    type: str = ""
+    """"user" or "assistant"."""
+    unix_ms: int = 0
+    """When it was stored."""
+    excerpt: str = ""
+    """Up to 300 characters of its text, around the query's first word."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ThreadMatches(Record, proto="thread.ThreadMatches"):
+    """A page of a search."""
+
+    matches: Sequence[ThreadMatch] = field(default_factory=list)
+    """The most recently updated thread first, and within each thread the newest message first."""
+    next: str = ""
+    """Where the search goes on; empty at the end. A page examines a bounded number of events, so even an empty one
+    may have a `next`."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ThreadPage(Record, proto="thread.ThreadPage"):
     """Part of a transcript."""
 
@@ -2586,6 +2662,10 @@ class ThreadPage(Record, proto="thread.ThreadPage"):
     """Oldest first."""
     approvals: Sequence[ThreadEvent] = field(default_factory=list)
     """The approvals that wait for an answer, wherever they are in the transcript."""
+    summary: ThreadEvent = field(default_factory=ThreadEvent._absent)
+    """For the view "history": the latest summary, if there is one."""
+    has_more: bool = False
+    """The range has further events: later ones if it has `after`, and otherwise earlier ones."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

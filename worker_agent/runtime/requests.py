@@ -155,10 +155,23 @@ class ReadKeys(Request[str | None]):
 
 
 class ReadThread(Request[str]):
-    """Return a ThreadPage with the last events before a position, in base64. It is empty if there is no thread."""
+    """Return the ThreadPage for a ThreadRange with these fields, in base64. It is empty if there is no thread."""
 
     thread: str
     before: int
+    limit: int
+    view: str = "all"
+    as_of: int = 0
+    summary: int = 0
+    after: int | None = None
+
+
+class SearchThreads(Request[str]):
+    """Return the ThreadMatches for a ThreadSearch with these fields, in base64."""
+
+    query: str
+    thread: str
+    start: str
     limit: int
 
 
@@ -519,6 +532,7 @@ RuntimeRequest: TypeAlias = (
     | ReadKeys
     | ReadThread
     | ListThreads
+    | SearchThreads
     | ReadSecret
     | CacheVersion
     | CacheInvalidate

@@ -395,6 +395,7 @@ class Context(_TaskInfo):
         default: Any = None,
         senders: Senders = None,
         prompt: str = "",
+        outlasts_messages: bool = False,
     ) -> Any:
         """Return the value of the task's next signal with this name, or `default` after `timeout_s`.
 
@@ -408,6 +409,8 @@ class Context(_TaskInfo):
                 the user answer, and in a thread shows the wait as an approval. A list such as `["token/finance"]`
                 admits only those. `select` also returns the sender.
             prompt: The question that an approval or an MCP client shows.
+            outlasts_messages: In a thread, a later message of the user withdraws an approval, and cancels its turn.
+                True keeps the wait open instead.
 
         Raises:
             InvalidRequest: The name, the timeout or a sender is invalid.
@@ -421,7 +424,8 @@ class Context(_TaskInfo):
         from worker_agent.sdk.threads import UserApprovals
 
         check_signal_name(name)
-        end = await self._wait_for_signals(f"ctx.wait_for {name}", timeout_s, UserApprovals({name: prompt}), senders)
+        asked = UserApprovals({name: prompt}, outlasts_messages=bool(outlasts_messages))
+        end = await self._wait_for_signals(f"ctx.wait_for {name}", timeout_s, asked, senders)
         return json.loads(end.value) if end else default
 
     async def _wait_for_signals(
@@ -443,6 +447,7 @@ class Context(_TaskInfo):
         timeout_s: float = WAIT_S_MAX,
         senders: Senders = None,
         prompt: str = "",
+        outlasts_messages: bool = False,
     ) -> Selected | None:
         """Wait like `wait_for`, for the first of several signals and tasks. Return None after `timeout_s`.
 
@@ -454,6 +459,7 @@ class Context(_TaskInfo):
             timeout_s: How long to wait, in seconds; at most and by default 366 days.
             senders: Who may send the signals; see `wait_for`.
             prompt: The question that their approvals show.
+            outlasts_messages: See `wait_for`.
 
         Raises:
             InvalidRequest: A name, an id or the timeout is invalid, or there is nothing to wait for.
@@ -475,10 +481,8 @@ class Context(_TaskInfo):
         for task_id in tasks:
             check_key(task_id, "task id")
             await self._submitter.release(task_id)
-        label, asked = (
-            " ".join(["ctx.select", *sorted(set(signals))])[:200],
-            UserApprovals(dict.fromkeys(signals, prompt)),
-        )
+        label = " ".join(["ctx.select", *sorted(set(signals))])[:200]
+        asked = UserApprovals(dict.fromkeys(signals, prompt), outlasts_messages=bool(outlasts_messages))
         end = await self._wait_for_signals(label, timeout_s, asked, senders, sorted(set(tasks)))
         return end and Selected(end.name, json.loads(end.value), end.sender)
 

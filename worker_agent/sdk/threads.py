@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent, ThreadList, ThreadPage
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.reference import parse_reference
@@ -18,6 +18,7 @@ from coordinator.features.blobs.transfer import download_value, upload
 from coordinator.features.threads import model
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.history import model_history, unasked_messages
+from coordinator.features.threads.search import MATCHES_DEFAULT, new_search
 from worker_agent.errors import StaleRead
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.metering.prompts import cut
@@ -25,7 +26,7 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.recorded_waits import WaitEnd
-from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime
+from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime, SearchThreads
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
@@ -70,12 +71,35 @@ def result_entry(call_id: str, result: object, *, is_error: bool = False) -> Jou
     return thread_entry(type="tool", tool_call_id=call_id, text=text[:SHOWN_CHARS_MAX], is_error=is_error)
 
 
+def long_history_entry(**arguments: Any) -> JournalEntry:
+    """Return the event that asks for a summary once this turn ends. The summary task gets `thread` and `arguments`."""
+    return thread_entry(type="long_history", value=json.dumps(arguments))
+
+
+def summary_entry(read: ThreadPage, text: str, covers: ThreadSpan) -> JournalEntry:
+    """Return the event for a summary of a history. The owner drops it if the thread has changed too much since.
+
+    Args:
+        read: Has the thread as it was when the history was read.
+        covers: From `spans.span_of_turns`.
+    """
+    return thread_entry(
+        read.thread.id,
+        type="summary",
+        text=text,
+        covers={"start": covers.start, "end": covers.end, "kept": list(covers.kept)},
+        previous_summary=read.thread.last_summary,
+        position=read.thread.length,
+    )
+
+
 class UserApprovals(NamedTuple):
     """The events of a wait that the user may answer. Each signal is one approval."""
 
     prompts: Mapping[str, str]
     """By signal."""
     calls: Sequence[ToolCall] = ()
+    outlasts_messages: bool = False
 
     def opened(self) -> list[JournalEntry]:
         lines = [
@@ -84,7 +108,13 @@ class UserApprovals(NamedTuple):
         ]
         question = cut("\n".join(filter(None, lines)), QUESTION_CHARS_MAX)
         approvals = [
-            message_entry(self.calls, "approval", signal=name, text=prompt[:SHOWN_CHARS_MAX])
+            message_entry(
+                self.calls,
+                "approval",
+                signal=name,
+                text=prompt[:SHOWN_CHARS_MAX],
+                outlasts_messages=self.outlasts_messages,
+            )
             for name, prompt in self.prompts.items()
         ]
         return [thread_entry(type="question", signal=" ".join(self.prompts), text=question), *approvals]
@@ -179,12 +209,49 @@ class Threads:
         page = await self._replay.read("ctx.threads.list", fetch, [start, limit])
         return from_proto(records.ThreadList, ThreadList.FromString(base64.b64decode(page or "")))
 
+    async def search(
+        self, query: str, *, thread: str = "", start: str = "", limit: int = MATCHES_DEFAULT
+    ) -> records.ThreadMatches:
+        """Return the messages that contain all words of a query, in any case.
+
+        The most recently updated thread comes first, and its newest message. Messages that were summarized, or precede
+        a reset, are included. Those that were edited away are not.
+
+        Args:
+            query: The words, of up to 200 characters together.
+            thread: Search only this thread.
+            start: The `next` of the previous page.
+            limit: The most messages to return, up to 100.
+
+        Examples:
+            ```python
+            found = await ctx.threads.search("passport number")
+            lines = [f"{each.type}: {each.excerpt}" for each in found.matches]
+            ```
+        """
+        search = new_search(query, thread=thread, start=start, limit=check_count("limit", limit, 1))
+
+        async def fetch() -> str:
+            found = ThreadMatches(next=start)
+            while True:  # The owner examines only a few hundred events at a time.
+                request = SearchThreads(search.query, thread, found.next, limit - len(found.matches))
+                encoded: str = await self._runtime.call(request)
+                page = ThreadMatches.FromString(base64.b64decode(encoded))
+                found.matches.extend(page.matches)
+                found.next = page.next
+                if not found.next or len(found.matches) == limit:
+                    return base64.b64encode(found.SerializeToString()).decode()
+
+        recorded = await self._replay.read("ctx.threads.search", fetch, [query, thread, start, limit])
+        return from_proto(records.ThreadMatches, ThreadMatches.FromString(base64.b64decode(recorded or "")))
+
 
 class Thread:
     """One conversation. Reading one that does not exist gives no events."""
 
     def __init__(self, threads: Threads, thread_id: str) -> None:
         self.id = thread_id
+        self._threads = threads
         self._replay, self._runtime, self._inbox = threads._replay, threads._runtime, threads._inbox
         self._invocation = threads._invocation
         self._is_own = thread_id == self._invocation.thread
@@ -280,6 +347,44 @@ class Thread:
         model.check_media_type(file.media_type)
         reference = await upload(TaskBlobs(self._runtime), file.content)  # type: ignore[arg-type]
         return {"media_type": file.media_type, "filename": file.filename, "reference": str(reference)}
+
+    async def search(self, query: str, *, start: str = "", limit: int = MATCHES_DEFAULT) -> records.ThreadMatches:
+        """Return this thread's messages that contain all words of a query, newest first. See `Threads.search`.
+
+        Args:
+            query: The words, of up to 200 characters together.
+            start: The `next` of the previous page.
+            limit: The most messages to return, up to 100.
+        """
+        return await self._threads.search(query, thread=self.id, start=start, limit=limit)
+
+    async def set_title(self, title: str) -> None:
+        """Change the thread's title at once. A thread that does not exist is not created.
+
+        Args:
+            title: Up to 200 characters.
+        """
+        title = model.check_title(title)
+        entry = thread_entry(self.id, type="title", text=title)
+        await write_entries(self._replay, "ctx.thread.set_title", [self.id, title], [entry])
+
+    async def reset(self) -> None:
+        """Start the conversation anew at once: supersede its events, and cancel its turns. Nothing is deleted.
+
+        In a turn of this thread, that applies only to the earlier turns.
+
+        Raises:
+            Refused: A resident program has answered in this thread, and keeps its own history.
+        """
+
+        async def has_resident() -> str:
+            page = await self._page(0, 1)
+            return json.dumps(page.thread.has_resident)
+
+        if json.loads(await self._replay.read(f"thread {self.id}", has_resident, "has_resident") or ""):
+            raise model.has_resident(self.id)
+        self._inbox.note_effect()
+        await write_entries(self._replay, "ctx.thread.reset", self.id, [thread_entry(self.id, type="reset")])
 
     async def delete(self) -> None:
         """Delete the thread at once, with its attachments and its keys, and cancel its turns."""
@@ -399,6 +504,9 @@ class BlockingThread(BlockingView[Thread]):
     download = blocking(Thread.download)
     content_part = blocking(Thread.content_part)
     say = blocking(Thread.say)
+    search = blocking(Thread.search)
+    set_title = blocking(Thread.set_title)
+    reset = blocking(Thread.reset)
     delete = blocking(Thread.delete)
 
 
@@ -410,3 +518,4 @@ class BlockingThreads(BlockingView[Threads]):
         return BlockingThread(self._target.get(thread), self._loop)
 
     list = blocking(Threads.list)
+    search = blocking(Threads.search)

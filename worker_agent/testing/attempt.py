@@ -65,6 +65,7 @@ from worker_agent.runtime.requests import (
     Response,
     Result,
     RuntimeRequest,
+    SearchThreads,
     SendSignal,
     SettleTokens,
     StartSandbox,
@@ -287,7 +288,9 @@ class MemoryAttempt:
             case ReadLog() | ReadKeys():
                 await cluster.state.store(user, [request.key] if isinstance(request, ReadLog) else None)
                 return await link.serve(request)
-            case ForgetReads() | ListSchedules() | SendSignal() | CheckSubmission() | ReadThread() | ListThreads():
+            case ReadThread() | ListThreads() | SearchThreads():
+                return await link.serve(request)
+            case ForgetReads() | ListSchedules() | SendSignal() | CheckSubmission():
                 self.has_polled |= isinstance(request, ForgetReads)
                 return await link.serve(request)
             case ReadSecret(name):

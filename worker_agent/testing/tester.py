@@ -19,7 +19,7 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange
+from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRewind
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -44,7 +44,7 @@ from coordinator.features.tasks.model_calls import ModelCall
 from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import new_signal, set_sender
 from coordinator.features.threads.calls import File
-from coordinator.features.threads.model import PAGE_EVENTS_MAX, turn_submission
+from coordinator.features.threads.model import PAGE_EVENTS_MAX, View, message_to_repeat, new_rewind, turn_submission
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime.cache.tuning import CacheTuning
 from worker_agent.runtime.resources import SdkSettings
@@ -295,7 +295,14 @@ class AppTester:
         return self._submit(name, arguments, user, "", on_busy)
 
     async def post(
-        self, name: TaskFunction | str, text: str, *, user: str, thread: str, attachments: Sequence[File] = ()
+        self,
+        name: TaskFunction | str,
+        text: str,
+        *,
+        user: str,
+        thread: str,
+        attachments: Sequence[File] = (),
+        replaces: int = 0,
     ) -> str:
         """Post a user's message to a thread, run its turn until that waits or ends, and return the turn's id.
 
@@ -305,9 +312,9 @@ class AppTester:
             user: The user's id.
             thread: The thread's id.
             attachments: Its files.
+            replaces: The position of the user's message that this one is an edit of. The thread is rewound to there.
         """
         cluster, message = self._cluster, ThreadEvent(text=text)
-        cluster.offer()
         for content, media_type, filename in attachments:
             attachment = message.attachments.add(media_type=media_type, filename=filename)
             if isinstance(content, str):
@@ -315,13 +322,34 @@ class AppTester:
             else:
                 attachment.reference = str(await upload(cluster.blobs, content))
                 cluster.state.add_blob(user, attachment.reference)
+        return await self._post(name, message, user=user, thread=thread, replaces=replaces)
+
+    async def regenerate(self, name: TaskFunction | str, position: int, *, user: str, thread: str) -> str:
+        """Rewind a thread to a message of the user, and answer that again. Return the new turn's id like `post`.
+
+        Args:
+            name: The function or name of the task that answers.
+            position: The position of the message.
+            user: The user's id.
+            thread: The thread's id.
+        """
+        owner = self._cluster.owner
+        page = owner.threads.read(owner.home(user), ThreadRange(thread=thread, before=position + 1, limit=1), Scope())
+        return await self._post(name, message_to_repeat(page, position), user=user, thread=thread, replaces=position)
+
+    async def _post(
+        self, name: TaskFunction | str, message: ThreadEvent, *, user: str, thread: str, replaces: int
+    ) -> str:
+        cluster = self._cluster
+        cluster.offer()
         catalog = cluster.owner.context.catalog
-        task_id = cluster.submit(turn_submission(catalog, task_name(name), user, thread, message, None))
+        rewind = new_rewind(replaces) if replaces else None
+        task_id = cluster.submit(turn_submission(catalog, task_name(name), user, thread, message, None, rewind=rewind))
         await cluster.settle()
         return task_id
 
-    def transcript(self, thread: str, *, user: str) -> Sequence[records.ThreadEvent]:
-        """Return the last 1,000 events of a thread.
+    async def reset(self, thread: str, *, user: str) -> None:
+        """Start a conversation anew, as `/new` does. Return when all tasks wait or have ended.
 
         Args:
             thread: The thread's id.
@@ -331,7 +359,25 @@ class AppTester:
             Refused: The thread does not exist.
         """
         owner = self._cluster.owner
-        page = owner.threads.read(owner.home(user), ThreadRange(thread=thread, limit=PAGE_EVENTS_MAX), Scope())
+        home = owner.home(user)
+        head = owner.threads.get(home, thread, Scope())
+        self._cluster.driver.apply(owner.rewinds.request, home, head, ThreadRewind(is_reset=True), "")
+        await self._cluster.settle()
+
+    def transcript(self, thread: str, *, user: str, view: View = "all") -> Sequence[records.ThreadEvent]:
+        """Return the last 1,000 events of a thread.
+
+        Args:
+            thread: The thread's id.
+            user: The user's id.
+            view: "visible" leaves out what is superseded, and "history" also what is summarized.
+
+        Raises:
+            Refused: The thread does not exist.
+        """
+        owner = self._cluster.owner
+        wanted = ThreadRange(thread=thread, limit=PAGE_EVENTS_MAX, view=view)
+        page = owner.threads.read(owner.home(user), wanted, Scope())
         return from_proto(records.ThreadPage, page).events
 
     def cancel(self, task_id: str) -> None:

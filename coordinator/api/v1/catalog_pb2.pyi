@@ -99,6 +99,7 @@ class TaskTraits(_message.Message):
     OUTLASTS_OUTAGES_FIELD_NUMBER: _builtins.int
     IS_REFUSED_WHILE_SUSPENDED_FIELD_NUMBER: _builtins.int
     DELIVERS_THREAD_FIELD_NUMBER: _builtins.int
+    SUMMARIZES_THREADS_FIELD_NUMBER: _builtins.int
     has_own_line: _builtins.bool
     """If it is serial, it waits only for its user's tasks of the same name."""
     outlasts_outages: _builtins.bool
@@ -109,6 +110,8 @@ class TaskTraits(_message.Message):
     """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this id
     also accepts this task, with the event's `position` and `event_id` as its arguments.
     """
+    summarizes_threads: _builtins.bool
+    """The write that ends a turn whose history was too long also accepts this task, with the `thread` as an argument."""
     def __init__(
         self,
         *,
@@ -116,10 +119,11 @@ class TaskTraits(_message.Message):
         outlasts_outages: _builtins.bool = ...,
         is_refused_while_suspended: _builtins.bool = ...,
         delivers_thread: _builtins.str = ...,
+        summarizes_threads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages", "summarizes_threads", b"summarizes_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

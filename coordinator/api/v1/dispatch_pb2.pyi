@@ -476,7 +476,9 @@ class ThreadChange(_message.Message):
     """Set instead of `event`."""
     @_builtins.property
     def event(self) -> _thread_pb2.ThreadEvent:
-        """For another thread, only an assistant's message."""
+        """With `thread`: an assistant's message, a summary, a reset, or a "title" whose text is the new title. Without it,
+        "long_history" asks for a summary, and its value has further arguments for that task.
+        """
 
     def __init__(
         self,
@@ -742,6 +744,7 @@ class AttemptRequest(_message.Message):
     CHECKS_ROOM_FIELD_NUMBER: _builtins.int
     READ_THREAD_FIELD_NUMBER: _builtins.int
     LIST_THREADS_FIELD_NUMBER: _builtins.int
+    SEARCH_THREADS_FIELD_NUMBER: _builtins.int
     READ_SECRET_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Names the request within its attempt."""
@@ -785,6 +788,10 @@ class AttemptRequest(_message.Message):
     def list_threads(self) -> _thread_pb2.ThreadListRange:
         """Lists them."""
 
+    @_builtins.property
+    def search_threads(self) -> _thread_pb2.ThreadSearch:
+        """Searches them."""
+
     def __init__(
         self,
         *,
@@ -801,13 +808,14 @@ class AttemptRequest(_message.Message):
         checks_room: _builtins.bool = ...,
         read_thread: _thread_pb2.ThreadRange | None = ...,
         list_threads: _thread_pb2.ThreadListRange | None = ...,
+        search_threads: _thread_pb2.ThreadSearch | None = ...,
         read_secret: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "number", b"number", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "number", b"number", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["read", "scan", "steps_after", "outputs_after", "child", "signal", "result_of", "take", "is_withdrawn", "checks_room", "read_thread", "list_threads", "read_secret"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["read", "scan", "steps_after", "outputs_after", "child", "signal", "result_of", "take", "is_withdrawn", "checks_room", "read_thread", "list_threads", "search_threads", "read_secret"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1213,6 +1221,7 @@ class AttemptReply(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     THREAD_PAGE_FIELD_NUMBER: _builtins.int
     THREAD_LIST_FIELD_NUMBER: _builtins.int
+    THREAD_MATCHES_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The request."""
@@ -1246,6 +1255,10 @@ class AttemptReply(_message.Message):
     def thread_list(self) -> _thread_pb2.ThreadList:
         """For `list_threads`."""
 
+    @_builtins.property
+    def thread_matches(self) -> _thread_pb2.ThreadMatches:
+        """For `search_threads`."""
+
     def __init__(
         self,
         *,
@@ -1257,11 +1270,12 @@ class AttemptReply(_message.Message):
         tasks: _abc.Iterable[_task_pb2.Task] | None = ...,
         thread_page: _thread_pb2.ThreadPage | None = ...,
         thread_list: _thread_pb2.ThreadList | None = ...,
+        thread_matches: _thread_pb2.ThreadMatches | None = ...,
         secret: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "read", b"read", "scan", b"scan", "thread_list", b"thread_list", "thread_page", b"thread_page"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "read", b"read", "scan", b"scan", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "error", b"error", "number", b"number", "read", b"read", "scan", b"scan", "secret", b"secret", "tasks", b"tasks", "thread_list", b"thread_list", "thread_page", b"thread_page"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "error", b"error", "number", b"number", "read", b"read", "scan", b"scan", "secret", b"secret", "tasks", b"tasks", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

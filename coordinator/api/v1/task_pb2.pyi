@@ -220,6 +220,7 @@ class TaskSubmission(_message.Message):
     IS_COUNTED_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    REWIND_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -288,6 +289,10 @@ class TaskSubmission(_message.Message):
     def message(self) -> _thread_pb2.ThreadEvent:
         """The `id`, `text` and `attachments` of the user's message, which is stored in the write that accepts the task."""
 
+    @_builtins.property
+    def rewind(self) -> _thread_pb2.ThreadRewind:
+        """Rewinds the thread in that write, before the message is stored. A duplicate does not rewind it again."""
+
     def __init__(
         self,
         *,
@@ -318,10 +323,11 @@ class TaskSubmission(_message.Message):
         is_counted: _builtins.bool = ...,
         thread: _builtins.str = ...,
         message: _thread_pb2.ThreadEvent | None = ...,
+        rewind: _thread_pb2.ThreadRewind | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "message", b"message", "pipeline", b"pipeline"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
@@ -2331,6 +2337,144 @@ class ReadThreadResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadThreadResponse: _TypeAlias = ReadThreadResponse  # noqa: Y015
+
+@_typing.final
+class SearchThreadsRequest(_message.Message):
+    """Requests a page of a search."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    @_builtins.property
+    def search(self) -> _thread_pb2.ThreadSearch:
+        """What to look for."""
+
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        search: _thread_pb2.ThreadSearch | None = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "search", b"search"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "search", b"search", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchThreadsRequest: _TypeAlias = SearchThreadsRequest  # noqa: Y015
+
+@_typing.final
+class SearchThreadsResponse(_message.Message):
+    """Some messages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PAGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def page(self) -> _thread_pb2.ThreadMatches:
+        """The messages."""
+
+    def __init__(
+        self,
+        *,
+        page: _thread_pb2.ThreadMatches | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SearchThreadsResponse: _TypeAlias = SearchThreadsResponse  # noqa: Y015
+
+@_typing.final
+class UpdateThreadRequest(_message.Message):
+    """Changes a thread. Fails with NOT_FOUND if there is no such thread."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    THREAD_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    REWIND_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    thread: _builtins.str
+    """The thread's id."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    title: _builtins.str
+    """The new title, of up to 200 characters."""
+    id: _builtins.str
+    """Becomes the id of the rewind's event, so that a repeated request applies once. Up to 128 characters."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    @_builtins.property
+    def rewind(self) -> _thread_pb2.ThreadRewind:
+        """Fails with FAILED_PRECONDITION if the turn is superseded, the caller is out of date, or a resident has answered."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        thread: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+        title: _builtins.str = ...,
+        rewind: _thread_pb2.ThreadRewind | None = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "rewind", b"rewind", "title", b"title"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "id", b"id", "is_routed", b"is_routed", "rewind", b"rewind", "thread", b"thread", "title", b"title", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["title", "rewind"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
+
+Global___UpdateThreadRequest: _TypeAlias = UpdateThreadRequest  # noqa: Y015
+
+@_typing.final
+class UpdateThreadResponse(_message.Message):
+    """The change is durable."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    THREAD_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def thread(self) -> _thread_pb2.Thread:
+        """The thread after it."""
+
+    def __init__(
+        self,
+        *,
+        thread: _thread_pb2.Thread | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["thread", b"thread"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["thread", b"thread"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UpdateThreadResponse: _TypeAlias = UpdateThreadResponse  # noqa: Y015
 
 @_typing.final
 class DeleteThreadRequest(_message.Message):

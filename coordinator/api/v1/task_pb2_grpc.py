@@ -102,6 +102,16 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadResponse.FromString,
                 _registered_method=True)
+        self.SearchThreads = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/SearchThreads',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsResponse.FromString,
+                _registered_method=True)
+        self.UpdateThread = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/UpdateThread',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadResponse.FromString,
+                _registered_method=True)
         self.DeleteThread = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/DeleteThread',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteThreadRequest.SerializeToString,
@@ -240,6 +250,20 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SearchThreads(self, request, context):
+        """Returns a page of the messages that contain some words.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateThread(self, request, context):
+        """Changes a thread's title, or rewinds or resets it. A submission with a `rewind` also starts a new turn.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeleteThread(self, request, context):
         """Deletes a thread, if it exists, and cancels its turns.
         """
@@ -358,6 +382,16 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.ReadThread,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadResponse.SerializeToString,
+            ),
+            'SearchThreads': grpc.unary_unary_rpc_method_handler(
+                    servicer.SearchThreads,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsResponse.SerializeToString,
+            ),
+            'UpdateThread': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateThread,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadResponse.SerializeToString,
             ),
             'DeleteThread': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteThread,
@@ -732,6 +766,60 @@ class TaskService:
             '/coordinator.api.v1.TaskService/ReadThread',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReadThreadResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SearchThreads(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/SearchThreads',
+            coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.SearchThreadsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateThread(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/UpdateThread',
+            coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.UpdateThreadResponse.FromString,
             options,
             channel_credentials,
             insecure,

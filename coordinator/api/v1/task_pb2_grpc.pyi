@@ -67,6 +67,10 @@ class TaskServiceStub:
     """Returns a page of a user's threads. A submission with a `thread` posts a message, and FollowTasks follows one."""
     ReadThread: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadThreadRequest, _task_pb2.ReadThreadResponse]
     """Returns a page of a thread's events. Fails with NOT_FOUND if there is no such thread."""
+    SearchThreads: _grpc.UnaryUnaryMultiCallable[_task_pb2.SearchThreadsRequest, _task_pb2.SearchThreadsResponse]
+    """Returns a page of the messages that contain some words."""
+    UpdateThread: _grpc.UnaryUnaryMultiCallable[_task_pb2.UpdateThreadRequest, _task_pb2.UpdateThreadResponse]
+    """Changes a thread's title, or rewinds or resets it. A submission with a `rewind` also starts a new turn."""
     DeleteThread: _grpc.UnaryUnaryMultiCallable[_task_pb2.DeleteThreadRequest, _task_pb2.DeleteThreadResponse]
     """Deletes a thread, if it exists, and cancels its turns."""
     SetSecret: _grpc.UnaryUnaryMultiCallable[_task_pb2.SetSecretRequest, _task_pb2.SetSecretResponse]
@@ -123,6 +127,10 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Returns a page of a user's threads. A submission with a `thread` posts a message, and FollowTasks follows one."""
     ReadThread: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadThreadRequest, _task_pb2.ReadThreadResponse]  # type: ignore[assignment]
     """Returns a page of a thread's events. Fails with NOT_FOUND if there is no such thread."""
+    SearchThreads: _aio.UnaryUnaryMultiCallable[_task_pb2.SearchThreadsRequest, _task_pb2.SearchThreadsResponse]  # type: ignore[assignment]
+    """Returns a page of the messages that contain some words."""
+    UpdateThread: _aio.UnaryUnaryMultiCallable[_task_pb2.UpdateThreadRequest, _task_pb2.UpdateThreadResponse]  # type: ignore[assignment]
+    """Changes a thread's title, or rewinds or resets it. A submission with a `rewind` also starts a new turn."""
     DeleteThread: _aio.UnaryUnaryMultiCallable[_task_pb2.DeleteThreadRequest, _task_pb2.DeleteThreadResponse]  # type: ignore[assignment]
     """Deletes a thread, if it exists, and cancels its turns."""
     SetSecret: _aio.UnaryUnaryMultiCallable[_task_pb2.SetSecretRequest, _task_pb2.SetSecretResponse]  # type: ignore[assignment]
@@ -248,6 +256,22 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.ReadThreadResponse, _abc.Awaitable[_task_pb2.ReadThreadResponse]]:
         """Returns a page of a thread's events. Fails with NOT_FOUND if there is no such thread."""
+
+    @_abc_1.abstractmethod
+    def SearchThreads(
+        self,
+        request: _task_pb2.SearchThreadsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.SearchThreadsResponse, _abc.Awaitable[_task_pb2.SearchThreadsResponse]]:
+        """Returns a page of the messages that contain some words."""
+
+    @_abc_1.abstractmethod
+    def UpdateThread(
+        self,
+        request: _task_pb2.UpdateThreadRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.UpdateThreadResponse, _abc.Awaitable[_task_pb2.UpdateThreadResponse]]:
+        """Changes a thread's title, or rewinds or resets it. A submission with a `rewind` also starts a new turn."""
 
     @_abc_1.abstractmethod
     def DeleteThread(

@@ -44,6 +44,13 @@ class ThreadEvent(_message.Message):
     TAKER_FIELD_NUMBER: _builtins.int
     IS_RESET_FIELD_NUMBER: _builtins.int
     FINISH_REASON_FIELD_NUMBER: _builtins.int
+    TURN_POSITION_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
+    COVERS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SUMMARY_FIELD_NUMBER: _builtins.int
+    TOOL_NAMES_FIELD_NUMBER: _builtins.int
+    IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
+    OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
@@ -51,13 +58,16 @@ class ThreadEvent(_message.Message):
     "approval": the turn waits for the user's answer.
     "answer": that wait has ended.
     "end": the turn has ended.
+    "rewind": the events that it `covers` are superseded, as by an edit of a message.
+    "reset": the same for the whole conversation before it.
+    "summary": its text stands for the events that it `covers` in a model's history.
     "draft": more of an assistant's message that is still being written. It is not stored.
     "waiting": the turn waits for a provider or is paused, and the text says so. It is not stored either.
     """
     position: _builtins.int
     """Starts at 1. It is the cursor for reading on. A draft has none."""
     id: _builtins.str
-    """Unique within the thread. A draft has the id that its finished message gets."""
+    """Unique among the events that are not superseded. A draft has the id that its finished message gets."""
     turn: _builtins.str
     """The id of the task that it belongs to."""
     unix_ms: _builtins.int
@@ -88,6 +98,18 @@ class ThreadEvent(_message.Message):
     """The draft replaces the earlier ones with its id. Otherwise it continues them."""
     finish_reason: _builtins.str
     """On "end": "length" or "content_filter" if the reply ends where a model was cut off."""
+    turn_position: _builtins.int
+    """The position of its turn's message. An event that is part of no turn has its own position here."""
+    superseded_by: _builtins.int
+    """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event as it
+    was stored, and must apply the `covers` of later rewinds and resets itself.
+    """
+    previous_summary: _builtins.int
+    """On "summary": the position of the summary that it continues, or 0."""
+    is_withdrawn: _builtins.bool
+    """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
+    outlasts_messages: _builtins.bool
+    """On "approval": a later message does not withdraw it."""
     @_builtins.property
     def tool_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolCall]:
         """The calls of an assistant's message, or the one that an approval is for."""
@@ -95,6 +117,14 @@ class ThreadEvent(_message.Message):
     @_builtins.property
     def attachments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Attachment]:
         """The files of a message."""
+
+    @_builtins.property
+    def covers(self) -> Global___ThreadSpan:
+        """The events that a rewind, a reset or a summary applies to."""
+
+    @_builtins.property
+    def tool_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
 
     def __init__(
         self,
@@ -119,14 +149,87 @@ class ThreadEvent(_message.Message):
         taker: _builtins.str = ...,
         is_reset: _builtins.bool = ...,
         finish_reason: _builtins.str = ...,
+        turn_position: _builtins.int = ...,
+        superseded_by: _builtins.int = ...,
+        covers: Global___ThreadSpan | None = ...,
+        previous_summary: _builtins.int = ...,
+        tool_names: _abc.Iterable[_builtins.str] | None = ...,
+        is_withdrawn: _builtins.bool = ...,
+        outlasts_messages: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_reset", b"is_reset", "position", b"position", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "turn", b"turn", "type", b"type", "unix_ms", b"unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadEvent: _TypeAlias = ThreadEvent  # noqa: Y015
+
+@_typing.final
+class ThreadSpan(_message.Message):
+    """The events from `start` until before `end`, except for those in `kept`. Turns can overlap, so a span of whole turns
+    may have to leave some events out.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """The first position."""
+    end: _builtins.int
+    """The position after the last."""
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """In ascending order."""
+
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+        kept: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "kept", b"kept", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadSpan: _TypeAlias = ThreadSpan  # noqa: Y015
+
+@_typing.final
+class ThreadRewind(_message.Message):
+    """Asks to supersede a thread's events from a turn on, and to cancel the unfinished turns there."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    SEEN_FIELD_NUMBER: _builtins.int
+    IS_RESET_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    """The position of that turn's message."""
+    seen: _builtins.int
+    """The last position that the caller has seen. If set, the rewind is refused if a message was posted after it."""
+    is_reset: _builtins.bool
+    """Supersede everything. `position` is then unused."""
+    def __init__(
+        self,
+        *,
+        position: _builtins.int = ...,
+        seen: _builtins.int | None = ...,
+        is_reset: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_seen", b"_seen", "seen", b"seen"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_seen", b"_seen", "is_reset", b"is_reset", "position", b"position", "seen", b"seen"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__seen: _TypeAlias = _typing.Literal["seen"]  # noqa: Y015
+    _WhichOneofArgType__seen: _TypeAlias = _typing.Literal["_seen", b"_seen"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__seen) -> _WhichOneofReturnType__seen | None: ...
+
+Global___ThreadRewind: _TypeAlias = ThreadRewind  # noqa: Y015
 
 @_typing.final
 class ToolCall(_message.Message):
@@ -205,10 +308,16 @@ class Thread(_message.Message):
     UPDATED_UNIX_MS_FIELD_NUMBER: _builtins.int
     LENGTH_FIELD_NUMBER: _builtins.int
     TURNS_FIELD_NUMBER: _builtins.int
+    LAST_SUMMARY_FIELD_NUMBER: _builtins.int
+    LAST_REWIND_FIELD_NUMBER: _builtins.int
+    LAST_RESET_FIELD_NUMBER: _builtins.int
+    LAST_POSTED_FIELD_NUMBER: _builtins.int
+    LAST_TURN_FIELD_NUMBER: _builtins.int
+    HAS_RESIDENT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Chosen by whoever writes to it first."""
     title: _builtins.str
-    """The beginning of its first message."""
+    """The beginning of its first message, unless it has been changed."""
     task: _builtins.str
     """The task of its first turn. A token that lists tasks reaches only their threads."""
     created_unix_ms: _builtins.int
@@ -217,6 +326,18 @@ class Thread(_message.Message):
     """When a message was last posted to it, by the user or by a task that was not asked."""
     length: _builtins.int
     """The position of its last event."""
+    last_summary: _builtins.int
+    """The position of its latest summary that is not superseded, or 0."""
+    last_rewind: _builtins.int
+    """The position of its latest rewind or reset, or 0."""
+    last_reset: _builtins.int
+    """The position of its latest reset, or 0."""
+    last_posted: _builtins.int
+    """The position of the latest message that was posted, by the user or by a task that was not asked."""
+    last_turn: _builtins.int
+    """The position of the user's latest message, which may be superseded; 0 if there is none."""
+    has_resident: _builtins.bool
+    """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
     @_builtins.property
     def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenTurn]:
         """The turns that have not ended, oldest first. Not stored."""
@@ -231,10 +352,16 @@ class Thread(_message.Message):
         updated_unix_ms: _builtins.int = ...,
         length: _builtins.int = ...,
         turns: _abc.Iterable[Global___OpenTurn] | None = ...,
+        last_summary: _builtins.int = ...,
+        last_rewind: _builtins.int = ...,
+        last_reset: _builtins.int = ...,
+        last_posted: _builtins.int = ...,
+        last_turn: _builtins.int = ...,
+        has_resident: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "id", b"id", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "has_resident", b"has_resident", "id", b"id", "last_posted", b"last_posted", "last_reset", b"last_reset", "last_rewind", b"last_rewind", "last_summary", b"last_summary", "last_turn", b"last_turn", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -251,6 +378,7 @@ class OpenTurn(_message.Message):
     HAS_STARTED_FIELD_NUMBER: _builtins.int
     TAKER_FIELD_NUMBER: _builtins.int
     NEEDS_ANSWER_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     position: _builtins.int
@@ -261,6 +389,8 @@ class OpenTurn(_message.Message):
     """The turn that has taken its message."""
     needs_answer: _builtins.bool
     """It waits for an answer to an approval."""
+    superseded_by: _builtins.int
+    """The position of the rewind or reset that has cancelled it, or 0. It is about to end."""
     def __init__(
         self,
         *,
@@ -269,10 +399,11 @@ class OpenTurn(_message.Message):
         has_started: _builtins.bool = ...,
         taker: _builtins.str = ...,
         needs_answer: _builtins.bool = ...,
+        superseded_by: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_started", b"has_started", "id", b"id", "needs_answer", b"needs_answer", "position", b"position", "taker", b"taker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_started", b"has_started", "id", b"id", "needs_answer", b"needs_answer", "position", b"position", "superseded_by", b"superseded_by", "taker", b"taker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -288,6 +419,9 @@ class ThreadRange(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    AS_OF_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
     thread: _builtins.str
     """The thread's id."""
     after: _builtins.int
@@ -296,6 +430,14 @@ class ThreadRange(_message.Message):
     """Only events before this position; 0 for no limit."""
     limit: _builtins.int
     """Up to 1,000; 0 means 100. A page also ends after about 1 MiB."""
+    view: _builtins.str
+    """Which events count. Empty or "all": every one. "visible": those that are not superseded. "history": the visible
+    ones that the latest summary does not cover, without summaries.
+    """
+    as_of: _builtins.int
+    """Read the events as they were when the thread had this length; 0 for now. It lets a replay repeat a read."""
+    summary: _builtins.int
+    """With `as_of` and the view "history": the thread's `last_summary` at that time."""
     def __init__(
         self,
         *,
@@ -303,10 +445,13 @@ class ThreadRange(_message.Message):
         after: _builtins.int | None = ...,
         before: _builtins.int = ...,
         limit: _builtins.int = ...,
+        view: _builtins.str = ...,
+        as_of: _builtins.int = ...,
+        summary: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "before", b"before", "limit", b"limit", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_after", b"_after", "after", b"after", "as_of", b"as_of", "before", b"before", "limit", b"limit", "summary", b"summary", "thread", b"thread", "view", b"view"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__after: _TypeAlias = _typing.Literal["after"]  # noqa: Y015
     _WhichOneofArgType__after: _TypeAlias = _typing.Literal["_after", b"_after"]  # noqa: Y015
@@ -323,6 +468,10 @@ class ThreadPage(_message.Message):
     THREAD_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     APPROVALS_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
+    """The range has further events: later ones if it has `after`, and otherwise earlier ones."""
     @_builtins.property
     def thread(self) -> Global___Thread:
         """The thread as of this page."""
@@ -335,20 +484,132 @@ class ThreadPage(_message.Message):
     def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadEvent]:
         """The approvals that wait for an answer, wherever they are in the transcript."""
 
+    @_builtins.property
+    def summary(self) -> Global___ThreadEvent:
+        """For the view "history": the latest summary, if there is one."""
+
     def __init__(
         self,
         *,
         thread: Global___Thread | None = ...,
         events: _abc.Iterable[Global___ThreadEvent] | None = ...,
         approvals: _abc.Iterable[Global___ThreadEvent] | None = ...,
+        summary: Global___ThreadEvent | None = ...,
+        has_more: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["thread", b"thread"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["summary", b"summary", "thread", b"thread"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "events", b"events", "thread", b"thread"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "events", b"events", "has_more", b"has_more", "summary", b"summary", "thread", b"thread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadPage: _TypeAlias = ThreadPage  # noqa: Y015
+
+@_typing.final
+class ThreadSearch(_message.Message):
+    """Looks for messages of a user and of the assistant."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUERY_FIELD_NUMBER: _builtins.int
+    THREAD_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    query: _builtins.str
+    """Words that a message must all contain, in any order and case. Up to 200 characters."""
+    thread: _builtins.str
+    """Only in this thread; empty for all of the user's."""
+    start: _builtins.str
+    """The `next` of the previous page; empty for the first."""
+    limit: _builtins.int
+    """Up to 100; 0 means 20."""
+    def __init__(
+        self,
+        *,
+        query: _builtins.str = ...,
+        thread: _builtins.str = ...,
+        start: _builtins.str = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "query", b"query", "start", b"start", "thread", b"thread"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadSearch: _TypeAlias = ThreadSearch  # noqa: Y015
+
+@_typing.final
+class ThreadMatch(_message.Message):
+    """A message that a search has found."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    THREAD_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    UNIX_MS_FIELD_NUMBER: _builtins.int
+    EXCERPT_FIELD_NUMBER: _builtins.int
+    thread: _builtins.str
+    """The id of its thread."""
+    title: _builtins.str
+    """That thread's title."""
+    position: _builtins.int
+    """Its position there."""
+    type: _builtins.str
+    """"user" or "assistant"."""
+    unix_ms: _builtins.int
+    """When it was stored."""
+    excerpt: _builtins.str
+    """Up to 300 characters of its text, around the query's first word."""
+    def __init__(
+        self,
+        *,
+        thread: _builtins.str = ...,
+        title: _builtins.str = ...,
+        position: _builtins.int = ...,
+        type: _builtins.str = ...,
+        unix_ms: _builtins.int = ...,
+        excerpt: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excerpt", b"excerpt", "position", b"position", "thread", b"thread", "title", b"title", "type", b"type", "unix_ms", b"unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadMatch: _TypeAlias = ThreadMatch  # noqa: Y015
+
+@_typing.final
+class ThreadMatches(_message.Message):
+    """A page of a search."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MATCHES_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    next: _builtins.str
+    """Where the search goes on; empty at the end. A page examines a bounded number of events, so even an empty one may
+    have a `next`.
+    """
+    @_builtins.property
+    def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadMatch]:
+        """The most recently updated thread first, and within each thread the newest message first."""
+
+    def __init__(
+        self,
+        *,
+        matches: _abc.Iterable[Global___ThreadMatch] | None = ...,
+        next: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["matches", b"matches", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadMatches: _TypeAlias = ThreadMatches  # noqa: Y015
 
 @_typing.final
 class ThreadListRange(_message.Message):
@@ -415,12 +676,21 @@ class ThreadRow(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     UPDATED_SEQUENCE_FIELD_NUMBER: _builtins.int
     IS_DELETING_FIELD_NUMBER: _builtins.int
+    TITLE_POSITION_FIELD_NUMBER: _builtins.int
+    SUMMARY_TASK_FIELD_NUMBER: _builtins.int
+    SUMMARY_FAILURES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """The owner's sequence at its creation. An older task belongs to a deleted thread with the same id."""
     updated_sequence: _builtins.int
     """The owner's sequence at its last update, which orders the list."""
     is_deleting: _builtins.bool
     """Its rows are being deleted."""
+    title_position: _builtins.int
+    """The position of the message that its title comes from; 0 if the title was chosen."""
+    summary_task: _builtins.str
+    """The id of its latest summary task."""
+    summary_failures: _builtins.int
+    """How many summary tasks in a row have failed before that one."""
     @_builtins.property
     def thread(self) -> Global___Thread:
         """Without `turns`."""
@@ -437,14 +707,41 @@ class ThreadRow(_message.Message):
         sequence: _builtins.int = ...,
         updated_sequence: _builtins.int = ...,
         is_deleting: _builtins.bool = ...,
+        title_position: _builtins.int = ...,
+        summary_task: _builtins.str = ...,
+        summary_failures: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["thread", b"thread"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_deleting", b"is_deleting", "sequence", b"sequence", "thread", b"thread", "turns", b"turns", "updated_sequence", b"updated_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_deleting", b"is_deleting", "sequence", b"sequence", "summary_failures", b"summary_failures", "summary_task", b"summary_task", "thread", b"thread", "title_position", b"title_position", "turns", b"turns", "updated_sequence", b"updated_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadRow: _TypeAlias = ThreadRow  # noqa: Y015
+
+@_typing.final
+class RewindsRow(_message.Message):
+    """The index of a thread's rewinds and resets, which saves looking for their events."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___ThreadEvent]:
+        """Oldest first. Each has only its `type`, `id`, `position` and `covers`."""
+
+    def __init__(
+        self,
+        *,
+        events: _abc.Iterable[Global___ThreadEvent] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RewindsRow: _TypeAlias = RewindsRow  # noqa: Y015
 
 @_typing.final
 class TurnRow(_message.Message):
@@ -478,6 +775,10 @@ class TurnRow(_message.Message):
     STORED_OUTPUTS_FIELD_NUMBER: _builtins.int
     STORED_CHARS_FIELD_NUMBER: _builtins.int
     APPROVALS_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
+    IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
+    OPEN_CALLS_FIELD_NUMBER: _builtins.int
+    SUMMARY_ARGUMENTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     position: _builtins.int
@@ -488,9 +789,19 @@ class TurnRow(_message.Message):
     """How many of its outputs are part of stored messages."""
     stored_chars: _builtins.int
     """The characters of its stored text, without white space."""
+    superseded_by: _builtins.int
+    """See OpenTurn. Its further events are stored as superseded."""
+    is_withdrawn: _builtins.bool
+    """A later message has withdrawn its approval, and cancelled it."""
+    summary_arguments: _builtins.str
+    """If its handler has said that the history is too long: further arguments of the summary task, as a JSON object."""
     @_builtins.property
     def approvals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The positions of its open approvals, by signal."""
+
+    @_builtins.property
+    def open_calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the tool calls of its latest message with any, that have no result yet."""
 
     def __init__(
         self,
@@ -501,10 +812,14 @@ class TurnRow(_message.Message):
         stored_outputs: _builtins.int = ...,
         stored_chars: _builtins.int = ...,
         approvals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        superseded_by: _builtins.int = ...,
+        is_withdrawn: _builtins.bool = ...,
+        open_calls: _abc.Iterable[_builtins.str] | None = ...,
+        summary_arguments: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "id", b"id", "last_message", b"last_message", "position", b"position", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

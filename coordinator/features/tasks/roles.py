@@ -22,6 +22,8 @@ ROLES = {
     _TASKS + "SignalTask": _CALLERS,
     _TASKS + "ListThreads": _CALLERS,
     _TASKS + "ReadThread": _CALLERS,
+    _TASKS + "SearchThreads": _CALLERS,
+    _TASKS + "UpdateThread": _CALLERS,
     _TASKS + "DeleteThread": _CALLERS,
     _TASKS + "SetSecret": _CALLERS,
     _TASKS + "ListSecrets": _CALLERS,

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent, ThreadList, ThreadListRange, ThreadPage, ThreadRange
+from coordinator.api.v1.thread_pb2 import (
+    Attachment,
+    Thread,
+    ThreadEvent,
+    ThreadList,
+    ThreadListRange,
+    ThreadMatches,
+    ThreadPage,
+    ThreadRange,
+    ThreadRewind,
+)
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, TaskFinished, TaskNotFound
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.features.blobs import transfer
@@ -15,6 +26,7 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import new_signal
 from coordinator.features.threads import model
+from coordinator.features.threads.search import new_search
 
 
 class File(NamedTuple):
@@ -44,14 +56,41 @@ class ThreadCalls:
         response: task_pb2.ListThreadsResponse = await self._call("ListThreads", request)
         return response.page
 
-    async def read(self, thread: str, *, after: int | None = None, before: int = 0, limit: int = 0) -> ThreadPage:
+    async def read(
+        self, thread: str, *, after: int | None = None, before: int = 0, limit: int = 0, view: model.View = "all"
+    ) -> ThreadPage:
         """Return the first events after a position, or else the last ones."""
         try:
-            wanted = ThreadRange(thread=model.check_thread_id(thread), after=after, before=before, limit=limit)
+            wanted = ThreadRange(
+                thread=model.check_thread_id(thread), after=after, before=before, limit=limit, view=view
+            )
         except (TypeError, ValueError):
             raise InvalidRequest(f"invalid range: after={after}, before={before}, limit={limit}; use counts") from None
+        return await self.read_range(wanted)
+
+    async def read_range(self, wanted: ThreadRange) -> ThreadPage:
+        """Like `read`, with all options."""
         response: task_pb2.ReadThreadResponse = await self._call("ReadThread", task_pb2.ReadThreadRequest(range=wanted))
         return response.page
+
+    async def search(self, query: str, *, thread: str = "", start: str = "", limit: int = 0) -> ThreadMatches:
+        """Return a page of the messages that contain all words of a query. Even an empty page may have a `next`."""
+        request = task_pb2.SearchThreadsRequest(search=new_search(query, thread=thread, start=start, limit=limit))
+        response: task_pb2.SearchThreadsResponse = await self._call("SearchThreads", request)
+        return response.page
+
+    async def set_title(self, thread: str, title: str) -> Thread:
+        """Change a thread's title."""
+        return await self._update(thread, task_pb2.UpdateThreadRequest(title=model.check_title(title)))
+
+    async def rewind(self, thread: str, rewind: ThreadRewind) -> Thread:
+        """Rewind or reset a thread without starting a turn."""
+        return await self._update(thread, task_pb2.UpdateThreadRequest(rewind=rewind, id=secrets.token_hex(12)))
+
+    async def _update(self, thread: str, request: task_pb2.UpdateThreadRequest) -> Thread:
+        request.thread = model.check_thread_id(thread)
+        response: task_pb2.UpdateThreadResponse = await self._call("UpdateThread", request)
+        return response.thread
 
     async def delete(self, thread: str) -> None:
         """Delete a thread, if it exists, and cancel its turns."""
@@ -67,10 +106,14 @@ class ThreadCalls:
         message_id: str = "",
         arguments: Mapping[str, Any] | None = None,
         options: task_pb2.TaskSubmission | None = None,
+        rewind: ThreadRewind | None = None,
     ) -> task_pb2.SubmitOutcome:
-        """Store a user's message, and submit its turn with any `options`. The outcome has the message's position."""
+        """Store a user's message, and submit its turn with any `options`. The outcome has the message's position.
+
+        With a `rewind`, this is an edit: the same write supersedes the turns from that one on.
+        """
         model.check_attachment_sizes([len(each.content) for each in files])
-        blobs, catalog = self.router.blobs(self.user), await self.router.catalog.get(lambda each: task in each.tasks)
+        blobs = self.router.blobs(self.user)
         try:
             message = ThreadEvent(id=message_id, text=text)
             message.attachments.extend(Attachment(media_type=each.media_type, filename=each.filename) for each in files)
@@ -81,7 +124,35 @@ class ThreadCalls:
                 attachment.url = content
             else:
                 attachment.reference = str(await transfer.upload(blobs, content))
-        submission = model.turn_submission(catalog, task, self.user, thread, message, arguments)
+        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+
+    async def regenerate(
+        self,
+        task: str,
+        thread: str,
+        rewind: ThreadRewind,
+        *,
+        arguments: Mapping[str, Any] | None = None,
+        options: task_pb2.TaskSubmission | None = None,
+    ) -> task_pb2.SubmitOutcome:
+        """Rewind a thread, and post the message at that position again. Repeating the call returns the same turn."""
+        page = await self.read(thread, before=rewind.position + 1, limit=1)
+        message = model.message_to_repeat(page, rewind.position)
+        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+
+    async def _submit(
+        self,
+        task: str,
+        thread: str,
+        message: ThreadEvent,
+        *,
+        arguments: Mapping[str, Any] | None,
+        options: task_pb2.TaskSubmission | None,
+        rewind: ThreadRewind | None,
+    ) -> task_pb2.SubmitOutcome:
+        catalog = await self.router.catalog.get(lambda each: task in each.tasks)
+        submission = model.turn_submission(catalog, task, self.user, thread, message, arguments, rewind=rewind)
+        blobs = self.router.blobs(self.user)
         submission.arguments = await transfer.store_value(blobs, submission.arguments, PAYLOAD_INLINE_BYTES_MAX)
         submission.MergeFrom(options or task_pb2.TaskSubmission())
         return await self.router.submit(submission)
@@ -103,7 +174,11 @@ class ThreadCalls:
                 with suppress(TaskFinished):
                     await self.router.signal(approval.turn, signal)
                     return page.thread.length
-        raise Refused(RefusalReason.PRECONDITION, f"approval {approval_id[:100]!r} is not open; read the thread again")
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"approval {approval_id[:100]!r} is not open, so this answer had no effect; "
+            "it has been answered, has timed out, or was withdrawn by a later message",
+        )
 
     async def stop(self, thread: str, turn: str = "") -> int:
         """Cancel one turn or all that have not ended, and return how many there were."""

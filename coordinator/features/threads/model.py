@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Container, Mapping
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadPage, ThreadRewind
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, PayloadTooLarge, RefusalReason, Refused
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.options import DAY_S
@@ -25,9 +26,17 @@ ATTACHMENT_BYTES_MAX = 20 << 20
 OPEN_TURNS_MAX = 100
 PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX = 100, 1_000
 TITLE_CHARS = 80
+"""Of a title that comes from a message."""
+TITLE_CHARS_MAX = 200
+SUMMARY_ARGUMENTS_CHARS_MAX = 1_000
+
+View: TypeAlias = Literal["all", "visible", "history"]
+"""Which events a read returns. See `ThreadRange.view` in thread.proto."""
 
 HEAD, EVENTS, RECENT, TOTALS = (THREAD_PREFIX + name for name in ("head/", "events/", "recent/", "totals"))
 """The hidden keys: head/ID has a ThreadRow, events/ID/POSITION a ThreadEvent, and recent/SEQUENCE/ID is empty."""
+REWINDS = THREAD_PREFIX + "rewinds/"
+"""rewinds/ID has a RewindsRow, once the thread has been rewound or reset."""
 ROW_OVERHEAD_BYTES = 64
 OWN_PREFIX = "threads/"
 CHANNEL_DEADLINE_S = 7 * DAY_S
@@ -42,6 +51,49 @@ def check_thread_id(thread: object) -> str:
     if not isinstance(thread, str) or not _ID.fullmatch(thread):
         raise InvalidRequest(f"invalid thread id {thread!r:.150}; use 1 to 128 ASCII letters, digits and . _ - : @")
     return thread
+
+
+def check_title(title: object) -> str:
+    """Return a title on one line. Raises InvalidRequest if it is empty or too long."""
+    line = " ".join(title.split()) if isinstance(title, str) else ""
+    if not 0 < len(line) <= TITLE_CHARS_MAX:
+        raise InvalidRequest(f"invalid title {title!r:.100}; use 1 to {TITLE_CHARS_MAX} characters")
+    return line.encode(errors="replace").decode()
+
+
+def check_id(event_id: str) -> None:
+    """Raise InvalidRequest unless a caller may give an event this id."""
+    if len(event_id) > 128 or not event_id.isprintable():
+        raise InvalidRequest(f"invalid message id {event_id[:150]!r}; use up to 128 printable characters")
+
+
+def new_rewind(position: int, seen: int | None = None) -> ThreadRewind:
+    """Return the request to rewind a thread to before the message at a position. Raises InvalidRequest."""
+    try:
+        return ThreadRewind(position=position, seen=seen)
+    except (TypeError, ValueError):
+        raise InvalidRequest(f"cannot rewind to {position!r:.30} with seen={seen!r:.30}; use positions") from None
+
+
+def no_message_at(thread: str, position: int) -> InvalidRequest:
+    """Return the error for a rewind to a position at which no turn starts."""
+    return InvalidRequest(f"thread {thread!r} has no message of the user at position {position}; use that of one")
+
+
+def message_to_repeat(page: ThreadPage, position: int) -> ThreadEvent:
+    """Return a page's message at a position, as it was posted. Raises InvalidRequest if there is none."""
+    for event in page.events:
+        if event.position == position and event.type == "user":
+            return ThreadEvent(id=event.id, text=event.text, attachments=event.attachments)
+    raise no_message_at(page.thread.id, position)
+
+
+def has_resident(thread: str) -> Refused:
+    """Return the error for a rewind or a reset of a resident's thread."""
+    return Refused(
+        RefusalReason.PRECONDITION,
+        f"thread {thread!r} cannot be rewound, because its agent keeps its own history; send a new message instead",
+    )
 
 
 def own_prefix(thread: str) -> str:
@@ -93,8 +145,7 @@ def check_message(message: ThreadEvent) -> None:
     """Raise InvalidRequest unless a user may post a message."""
     if (size_bytes := message.ByteSize()) > MESSAGE_BYTES_MAX:
         raise PayloadTooLarge(f"the message has {size_bytes} bytes, over {MESSAGE_BYTES_MAX}; attach a file instead")
-    if len(message.id) > 128 or not message.id.isprintable():
-        raise InvalidRequest(f"invalid message id {message.id[:150]!r}; use up to 128 printable characters")
+    check_id(message.id)
     if not message.text.strip() and not message.attachments:
         raise InvalidRequest("the message is empty; send text or an attachment")
     references = [parse_reference(each.reference) for each in message.attachments]
@@ -128,9 +179,16 @@ def message_arguments(parameters: Container[str], text: str) -> dict[str, Any]:
 
 
 def turn_submission(
-    catalog: Catalog, task: str, user: str, thread: str, message: ThreadEvent, arguments: Mapping[str, Any] | None
+    catalog: Catalog,
+    task: str,
+    user: str,
+    thread: str,
+    message: ThreadEvent,
+    arguments: Mapping[str, Any] | None,
+    *,
+    rewind: ThreadRewind | None = None,
 ) -> TaskSubmission:
-    """Return the submission that posts a message. A message with an id is posted only once.
+    """Return the submission that posts a message, after any `rewind`. A message with an id is posted only once.
 
     Raises:
         InvalidRequest: The task is unknown or takes no message, or the message is invalid.
@@ -149,5 +207,12 @@ def turn_submission(
         thread=check_thread_id(thread),
         message=message,
         arguments=text,
-        idempotency_key=message.id,
+        idempotency_key=_rewinding_key(message, rewind) if rewind and message.id else message.id,
+        rewind=rewind,
     )
+
+
+def _rewinding_key(message: ThreadEvent, rewind: ThreadRewind) -> str:
+    """An edited or regenerated message may keep its id, so only the same content at the same place is a repetition."""
+    content = hashlib.blake2b(message.SerializeToString(deterministic=True), digest_size=16).hexdigest()
+    return f"rewind/{rewind.position}/{content}"

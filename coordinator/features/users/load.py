@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -11,7 +12,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
-from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRow, ThreadTotals
+from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadPage, ThreadRow, ThreadTotals
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
@@ -23,6 +24,7 @@ from coordinator.features.schedules.model import check_definition, check_name
 from coordinator.features.schedules.rate import check_rate, runs_per_minute
 from coordinator.features.schedules.status import timer_key
 from coordinator.features.threads import model as threads
+from coordinator.features.threads.spans import REWIND_TYPES, index_entry
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
 from coordinator.features.users.model import IMPORT_KEY, Contents
 
@@ -114,11 +116,13 @@ class _ThreadRows:
     def __init__(self) -> None:
         self._totals = ThreadTotals()
         self._lengths: dict[str, int] = {}
+        self._rewinds: defaultdict[str, RewindsRow] = defaultdict(RewindsRow)
 
     def add(self, page: ThreadPage) -> list[Mutation]:
         thread, totals, rows = page.thread, self._totals, dict[str, bytes]()
         if threads.check_thread_id(thread.id) not in self._lengths:
             totals.rows, totals.bytes = totals.rows + 2, totals.bytes + threads.head_bytes(thread.id)
+        full_length = thread.length
         thread.length = self._lengths.get(thread.id, 0)
         for event in page.events:
             if event.position != thread.length + 1:
@@ -126,6 +130,13 @@ class _ThreadRows:
             rows[key := threads.event_key(thread.id, event.position)] = event.SerializeToString()
             totals.rows, totals.bytes = totals.rows + 1, totals.bytes + threads.row_bytes(key, rows[key])
             thread.length += 1
+            if event.type in REWIND_TYPES:
+                self._rewinds[thread.id].events.append(index_entry(event))
+        if thread.length == full_length and thread.id in self._rewinds:
+            key = threads.REWINDS + thread.id
+            rows[key] = self._rewinds.pop(thread.id).SerializeToString()
+            totals.rows += 1
+            totals.bytes += threads.row_bytes(key, rows[key])
         self._lengths[thread.id], sequence = thread.length, 1000 * thread.updated_unix_ms
         rows[threads.HEAD + thread.id] = ThreadRow(
             thread=thread, sequence=1, updated_sequence=sequence

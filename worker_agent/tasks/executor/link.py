@@ -25,7 +25,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     TakeRequest,
 )
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest
-from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange
+from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSearch
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import Refused, TaskCancelled, WaitCycle, WouldMissDeadline
 from coordinator.common.rpc.errors import error_of_detail
@@ -43,6 +43,7 @@ from worker_agent.runtime.requests import (
     ReadSecret,
     ReadThread,
     Response,
+    SearchThreads,
     SendSignal,
     Submission,
     Submit,
@@ -63,6 +64,7 @@ LinkRequest: TypeAlias = (
     | ReadKeys
     | ReadThread
     | ListThreads
+    | SearchThreads
     | ReadSecret
     | ReadJournal
     | ForgetReads
@@ -275,8 +277,11 @@ class OwnerLink:
             case ForgetReads():
                 self.forget_reads(has_committed=False)
                 return request.respond(None)
-            case ReadThread(thread, before, limit):
-                return request.respond(await self._read_thread(ThreadRange(thread=thread, before=before, limit=limit)))
+            case ReadThread():
+                return request.respond(await self._read_thread(ThreadRange(**asdict(request))))
+            case SearchThreads():
+                reply = await self.ask(AttemptRequest(search_threads=ThreadSearch(**asdict(request))))
+                return request.respond(base64.b64encode(reply.thread_matches.SerializeToString()).decode())
             case ListThreads(start, limit):
                 reply = await self.ask(AttemptRequest(list_threads=ThreadListRange(start=start, limit=limit)))
                 return request.respond(base64.b64encode(reply.thread_list.SerializeToString()).decode())

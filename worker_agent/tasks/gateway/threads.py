@@ -210,6 +210,10 @@ def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
             {"media_type": each.media_type, "filename": each.filename, "url": attachment_url(thread, event, index)}
             for index, each in enumerate(event.attachments)
         ]
+    if event.HasField("covers"):
+        fields["covers"] = {"start": event.covers.start, "end": event.covers.end, "kept": list(event.covers.kept)}
+    if event.tool_names:
+        fields["tool_names"] = list(event.tool_names)
     if event.value:
         fields["value"] = decode_value(event.value)
     return fields

@@ -131,7 +131,7 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
 
     is_pipeline = definition.name != submission.name  # The definition is then that of the first stage.
     metadata_bytes = submission.ByteSize() - submission.pipeline.ByteSize() - len(submission.arguments.encode())
-    if submission.thread or submission.HasField("message"):
+    if submission.thread or submission.HasField("message") or submission.HasField("rewind"):
         check_thread_id(submission.thread)
         check_message(submission.message)
         if not submission.user or is_pipeline or submission.delay_s:

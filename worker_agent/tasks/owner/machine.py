@@ -62,8 +62,11 @@ from worker_agent.tasks.owner.store.timers import Timers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 from worker_agent.tasks.owner.threads.reader import ThreadReader
+from worker_agent.tasks.owner.threads.rewinds import Rewinds
+from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 from worker_agent.tasks.owner.threads.turns import Turns
+from worker_agent.tasks.owner.threads.withdrawals import Withdrawals
 
 
 class Owner:
@@ -106,7 +109,8 @@ class Owner:
         )
         self.threads = ThreadReader(self.table)
         self.transcripts = Transcripts(context, sequences=self.sequences, outbox=self.outbox, followers=self.followers)
-        self.turns = Turns(self.transcripts)
+        self.summaries = Summaries(context, table=self.table, outbox=self.outbox, transcripts=self.transcripts)
+        self.turns = Turns(self.transcripts, self.summaries)
         self.reasons = Reasons(context.dispatcher, homes=self.homes, table=self.table, residents=self.residents)
         self.queries = Queries(context, table=self.table, reasons=self.reasons)
         self.lines = Lines()
@@ -125,16 +129,6 @@ class Owner:
 
     def _build_operations(self) -> None:
         context = self.context
-        self.acceptance = Acceptance(
-            context,
-            homes=self.homes,
-            table=self.table,
-            sequences=self.sequences,
-            lines=self.lines,
-            placement=self.placement,
-            messages=self.messages,
-            turns=self.turns,
-        )
         self.propagation = Propagation(
             context.clock, table=self.table, timers=self.timers, placement=self.placement, outbox=self.outbox
         )
@@ -161,6 +155,20 @@ class Owner:
             schedules=self.schedules,
             residents=self.residents,
             retention=self.retention,
+        )
+        self.rewinds = Rewinds(table=self.table, transcripts=self.transcripts, cancel=self.control.cancel)
+        self.withdrawals = Withdrawals(table=self.table, transcripts=self.transcripts, cancel=self.control.cancel)
+        self.acceptance = Acceptance(
+            context,
+            homes=self.homes,
+            table=self.table,
+            sequences=self.sequences,
+            lines=self.lines,
+            placement=self.placement,
+            messages=self.messages,
+            turns=self.turns,
+            rewinds=self.rewinds,
+            withdrawals=self.withdrawals,
         )
         self.inbox = Inbox(
             homes=self.homes,
@@ -218,12 +226,20 @@ class Owner:
             children=self.children,
             permissions=permissions,
         )
+        thread_changes = ThreadChanges(
+            context.clock,
+            transcripts=self.transcripts,
+            summaries=self.summaries,
+            rewinds=self.rewinds,
+            withdrawals=self.withdrawals,
+            deletion=self.thread_deletion,
+        )
         writes = Writes(
             context.clock,
             table=self.table,
             followers=self.followers,
             residents=self.residents,
-            thread_changes=ThreadChanges(context.clock, transcripts=self.transcripts, deletion=self.thread_deletion),
+            thread_changes=thread_changes,
             leases=self.leases,
             limits=WriteLimits(self.homes, context.settings.history_bytes_max),
             commits=commits,

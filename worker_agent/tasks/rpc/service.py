@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sized
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
 from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -28,11 +30,13 @@ from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
+from coordinator.features.threads.model import check_title
 from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.owner import listing, resident_admin, scheduler
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
 from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
 from worker_agent.tasks.rpc.constraints import confine_hello
@@ -45,6 +49,20 @@ from worker_agent.telemetry.unserved import Unserved
 T = TypeVar("T")
 PARSED_HERE_BYTES = 2 << 10
 """A larger signal is checked off the loop that serves shards."""
+
+
+@dataclass(frozen=True)
+class _Search:
+    """One page of a search, which runs off the loop that serves shards."""
+
+    home: Home
+    search: ThreadSearch
+    scope: Scope
+
+    async def run(self) -> ThreadMatches:
+        with self.home.shard.reader().snapshot() as snapshot:
+            scan = partial(search_threads, snapshot, user=self.home.user, search=self.search, scope=self.scope)
+            return await asyncio.to_thread(scan, bytes_max=BYTES_OFF_LOOP)
 
 
 class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchServiceServicer):
@@ -313,6 +331,33 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             return task_pb2.ReadThreadResponse(page=owner.threads.read(home, request.range, scope))
 
         return await self._with_home(request, context, "ReadThread", read)
+
+    async def SearchThreads(
+        self, request: task_pb2.SearchThreadsRequest, context: Context
+    ) -> task_pb2.SearchThreadsResponse:
+        def prepare(owner: Owner, home: Home, scope: Scope) -> task_pb2.SearchThreadsResponse | _Search:
+            return _Search(home, request.search, scope)
+
+        # After this, every earlier change can be read from the store.
+        prepared = await self._with_home(request, context, "SearchThreads", prepare)
+        if not isinstance(prepared, _Search):  # Another worker has answered.
+            return prepared
+        # A cancelled call must not close the snapshot while the other thread reads it.
+        return task_pb2.SearchThreadsResponse(page=await asyncio.shield(prepared.run()))
+
+    async def UpdateThread(
+        self, request: task_pb2.UpdateThreadRequest, context: Context
+    ) -> task_pb2.UpdateThreadResponse:
+        def update(owner: Owner, home: Home, scope: Scope) -> task_pb2.UpdateThreadResponse:
+            head = owner.threads.get(home, request.thread, scope)
+            if request.HasField("rewind"):
+                owner.rewinds.request(home, head, request.rewind, request.id)
+            else:
+                owner.transcripts.set_title(home, head, check_title(request.title))
+            head = owner.threads.get(home, request.thread, scope)
+            return task_pb2.UpdateThreadResponse(thread=owner.threads.describe(home, head))
+
+        return await self._with_home(request, context, "UpdateThread", update, is_change=True)
 
     async def DeleteThread(
         self, request: task_pb2.DeleteThreadRequest, context: Context

@@ -24,7 +24,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
+from msgspec.structs import asdict
+
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -194,8 +197,8 @@ class _Recording:
                     return answers.popleft()
                 rule = f"only a failed attempt records its last reads, up to {INPUT_BYTES_MAX >> 10} KiB"
                 stop_replay(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
-            case requests.ReadThread(thread, before, limit):
-                reading = ThreadCalls(self._router, self._task.user).read(thread, before=before, limit=limit)
+            case requests.ReadThread():
+                reading = ThreadCalls(self._router, self._task.user).read_range(ThreadRange(**asdict(request)))
                 return base64.b64encode((await self._reader.call(reading)).SerializeToString()).decode()
             case requests.ReadJournal():
                 return list(self._entries), ""

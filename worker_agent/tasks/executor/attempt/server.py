@@ -53,6 +53,7 @@ from worker_agent.runtime.requests import (
     Result,
     RuntimeRequest,
     SandboxRequest,
+    SearchThreads,
     SendSignal,
     SettleTokens,
     StartSandbox,
@@ -169,7 +170,9 @@ class RequestServer:
                 return await self._serve_model_call(request)
             case ReadLog() | ReadKeys() | ReadJournal() | ForgetReads() | ListSchedules():
                 return await self._link.serve(request)
-            case Submit() | CheckSubmission() | SendSignal() | ReadThread() | ListThreads() | ReadSecret():
+            case Submit() | CheckSubmission() | SendSignal() | ReadSecret():
+                return await self._link.serve(request)
+            case ReadThread() | ListThreads() | SearchThreads():
                 return await self._link.serve(request)
             case TakePending() | StopForMessage():
                 return await self._serve_inbox(request)

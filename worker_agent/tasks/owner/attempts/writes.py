@@ -132,6 +132,8 @@ class Writes:
         has_retraction = self._add_outputs(attempt, write) if write.outputs else False
         if write.thread_changes:
             self._thread_changes.apply(attempt, write.thread_changes)
+        if task.thread and write.HasField("lease"):
+            self._thread_changes.note_resident(attempt)
         unsaved.steps += write.steps
         unsaved.lines += write.lines
         unsaved.consumed += write.consumed
@@ -152,6 +154,8 @@ class Writes:
         attempt.flush()
         self._table.store(attempt.home, attempt.row)
         if has_events and task.questions:
+            if task.thread:
+                self._thread_changes.after_store(attempt, write.thread_changes)
             self._followers.notify(attempt.home, task.id)
         if has_retraction:
             attempt.home.later(self._show_retractions, attempt, task.outputs)

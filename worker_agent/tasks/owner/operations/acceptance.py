@@ -15,11 +15,15 @@ from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.queueing.placement import Placement
+from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads.rewinds import Rewinds, check_rewind
+from worker_agent.tasks.owner.threads.rows import read_head
 from worker_agent.tasks.owner.threads.turns import Turns, check_post
+from worker_agent.tasks.owner.threads.withdrawals import Withdrawals
 
 
 class Acceptance:
@@ -36,6 +40,8 @@ class Acceptance:
         placement: Placement,
         messages: Messages,
         turns: Turns,
+        rewinds: Rewinds,
+        withdrawals: Withdrawals,
     ) -> None:
         self._context = context
         self._homes = homes
@@ -45,6 +51,8 @@ class Acceptance:
         self._placement = placement
         self._messages = messages
         self._turns = turns
+        self._rewinds = rewinds
+        self._withdrawals = withdrawals
 
     def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
         """Store a submission that has an id. Return False if the task already exists.
@@ -55,7 +63,7 @@ class Acceptance:
 
         Raises:
             InvalidRequest, QueueFull, Overloaded: It is refused.
-            Refused: It is new, and not `is_in_order`.
+            Refused: It is new, and not `is_in_order`. Or its thread cannot be rewound as it asks.
         """
         context = self._context
         home = self._homes.get(model.home_of(submission))
@@ -82,10 +90,9 @@ class Acceptance:
             self._check_room(entry, row, is_delayed=submission.delay_s > 0, interrupts=interrupts)
         if not is_in_order:  # Last, so that a repeat still succeeds and an invalid one gets its own error.
             raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
-        attachments = check_post(home, submission) if task.thread else None
+        if task.thread:
+            self._prepare_thread(home, submission)
 
-        if attachments:
-            home.apply(attachments)
         task.sequence = self._sequences.next(now_ms)
         if task.thread:
             self._turns.begin(home, task, submission.message)
@@ -93,6 +100,23 @@ class Acceptance:
         if interrupts:
             self._messages.interrupt(entry, task)
         return True
+
+    def _prepare_thread(self, home: Home, submission: TaskSubmission) -> None:
+        """Make the last checks of a turn. Then keep its attachments, and stop the turns that its message overrides."""
+        thread = submission.thread
+        is_rewind = submission.HasField("rewind")
+        head = read_head(home, thread)
+        attachments = check_post(home, head, submission)
+        if is_rewind:
+            check_rewind(home, thread, submission.rewind)
+
+        if attachments:
+            home.apply(attachments)
+        if is_rewind:
+            self._rewinds.apply(home, thread, submission.rewind)
+            head = read_head(home, thread)
+        if head and head.turns:
+            self._withdrawals.before_message(home, head)
 
     def _check_room(self, entry: LiveTask, row: TaskRow, *, is_delayed: bool, interrupts: bool) -> None:
         """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""

@@ -22,7 +22,7 @@ from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.table import TaskTable
-from worker_agent.tasks.owner.threads.rows import open_approval
+from worker_agent.tasks.owner.threads.rows import is_withdrawn, open_approval
 from worker_agent.tasks.owner.threads.turns import Turns
 
 WATCHERS_MAX = 100
@@ -66,6 +66,10 @@ class Control:
         if task.state in model.FINAL_STATES:
             state = model.state_name(task.state)
             raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
+        if task.cancel_requested and is_withdrawn(home, task):
+            raise TaskFinished(
+                f"a later message has cancelled task {task.id}, so it cannot take signal {signal.name!r}"
+            )
 
         attempt = self._table.attempt_of(task.id)
         wait = attempt.report.wait if attempt else task.wait

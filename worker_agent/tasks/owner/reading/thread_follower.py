@@ -166,6 +166,7 @@ class ThreadFollower(Subscriber):
                 text=draft.text(first),
                 reasoning=draft.reasoning(first),
                 is_reset=is_reset,
+                superseded_by=turn.superseded_by,
             )
         self._sent[turn.id] = _SentDraft(draft.id, draft.pieces, len(draft.pieces))
 

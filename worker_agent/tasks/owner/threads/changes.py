@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1.dispatch_pb2 import ThreadChange
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.tasks.waits import WAITS_MAX
@@ -19,23 +19,37 @@ from worker_agent.tasks.owner import questions
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import OwnerAttempt
-from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads import rows, summaries
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
+from worker_agent.tasks.owner.threads.rewinds import Rewinds
+from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 from worker_agent.tasks.owner.threads.turns import draft_of
+from worker_agent.tasks.owner.threads.withdrawals import Withdrawals
 
 EVENT_BYTES_MAX = 4 << 20
 ACCEPTED_SHARES = 2
 """state.user_bytes_max refuses only new messages. The turns that were accepted may grow to so many times that."""
 _SIGNAL_CHARS_MAX = 128
-_SETTABLE_FIELDS = {
+_OPEN_CALLS_MAX = 100
+_CALL_ID_CHARS_MAX = 256
+_TURN_FIELDS = {
     "assistant": ("text", "tool_calls", "attachments"),
     "tool": ("text", "tool_call_id", "is_error"),
-    "approval": ("text", "signal", "tool_calls"),
+    "approval": ("text", "signal", "tool_calls", "outlasts_messages"),
     "answer": ("signal", "value", "sender"),
     "question": ("signal", "text"),
+    "long_history": ("value",),
 }
-"""The types of events that a task may add, and the fields that it may set in each."""
+"""The types of events that a task may send for its own turn, and the fields that it may set in each."""
+_THREAD_FIELDS = {
+    "assistant": _TURN_FIELDS["assistant"],
+    "summary": ("text", "covers", "previous_summary", "position"),
+    "reset": (),
+    "title": ("text",),
+}
+"""The same for any of its user's threads."""
+_SETTABLE_FIELDS = _TURN_FIELDS | _THREAD_FIELDS
 
 
 def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> None:
@@ -43,11 +57,15 @@ def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> No
     for change in changes:
         if change.thread:
             model.check_thread_id(change.thread)
-            is_valid = change.deletes or change.event.type == "assistant"
+            is_valid = change.deletes or change.event.type in _THREAD_FIELDS
         else:
-            is_valid = change.event.type in _SETTABLE_FIELDS
+            is_valid = change.event.type in _TURN_FIELDS
         if not is_valid or not home.user:
             raise InvalidRequest("the instance sent an invalid event for a thread")
+        if change.event.type == "title":
+            model.check_title(change.event.text)
+        elif change.event.type == "long_history":
+            summaries.check_arguments(change.event.value)
         if change.ByteSize() > EVENT_BYTES_MAX:
             raise PayloadTooLarge(f"an event of a thread has {change.ByteSize()} bytes; use at most {EVENT_BYTES_MAX}")
         # A task without a thread sends events too, but only to keep its questions.
@@ -60,9 +78,21 @@ def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> No
 class ThreadChanges:
     """Applies checked changes."""
 
-    def __init__(self, clock: Clock, *, transcripts: Transcripts, deletion: ThreadDeletion) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        *,
+        transcripts: Transcripts,
+        summaries: Summaries,
+        rewinds: Rewinds,
+        withdrawals: Withdrawals,
+        deletion: ThreadDeletion,
+    ) -> None:
         self._clock = clock
         self._transcripts = transcripts
+        self._summaries = summaries
+        self._rewinds = rewinds
+        self._withdrawals = withdrawals
         self._deletion = deletion
 
     def apply(self, attempt: OwnerAttempt, changes: Iterable[ThreadChange]) -> None:
@@ -73,21 +103,51 @@ class ThreadChanges:
                 continue
             event = _settable_part(change.event)
             if change.thread:
-                self._say(attempt, change.thread, event)
+                self._change_thread(attempt, change.thread, event)
                 continue
             if event.type in questions.EVENT_TYPES:
                 questions.apply_event(attempt.task, event, self._clock.wall_ms())
             if event.type != "question":  # Only the task's row keeps these.
                 self._add_to_turn(attempt, event)
 
+    def after_store(self, attempt: OwnerAttempt, changes: Iterable[ThreadChange]) -> None:
+        """Cancel a turn whose write has left it with an approval that a later message withdraws."""
+        for change in changes:
+            if change.event.type in ("approval", "answer"):
+                self._withdrawals.after_question(attempt.home, attempt.row)
+                return
+
+    def note_resident(self, attempt: OwnerAttempt) -> None:
+        """See `Transcripts.note_resident`."""
+        self._transcripts.note_resident(attempt.home, attempt.task)
+
+    def _change_thread(self, attempt: OwnerAttempt, thread: str, event: ThreadEvent) -> None:
+        if event.type == "assistant":
+            self._say(attempt, thread, event)
+            return
+        home = attempt.home
+        head = rows.read_head(home, thread)
+        if head is None or head.is_deleting:
+            return
+        if event.type == "summary":
+            self._summaries.add(home, head, event, task=attempt.task)
+        elif event.type == "reset":
+            self._rewinds.reset_for(home, head, attempt.task)
+        else:
+            self._transcripts.set_title(home, head, model.check_title(event.text))
+
     def _say(self, attempt: OwnerAttempt, thread: str, message: ThreadEvent) -> None:
         """Add a message that nobody has asked for."""
         edit = self._transcripts.begin_or_create(attempt.home, thread)
         if edit.head.is_deleting:
             return
+        message.turn = attempt.task.id
+        own_turn = next((each for each in edit.head.turns if each.id == message.turn), None)
         self._transcripts.touch(edit, title=message.text)
         edit.head.sequence = edit.head.sequence or edit.head.updated_sequence
-        self._transcripts.append(edit, message, attempt.task.id)
+        position = self._transcripts.append(edit, message, own_turn)
+        if own_turn is None:
+            edit.head.thread.last_posted = position
         self._transcripts.save(edit)
 
     def _add_to_turn(self, attempt: OwnerAttempt, event: ThreadEvent) -> None:
@@ -106,16 +166,28 @@ class ThreadChanges:
             if self._transcripts.append_message(edit, message, turn=turn, draft=draft):
                 attempt.entry.draft = Draft(rows.draft_id(turn), draft.end)
 
-        if event.type == "tool":
-            self._transcripts.append(edit, event, turn.id)
+        if event.type == "assistant" and event.tool_calls:
+            _open_calls(turn, event)
+        elif event.type == "long_history":
+            turn.summary_arguments = event.value
+        elif event.type == "tool":
+            if event.tool_call_id in turn.open_calls:
+                turn.open_calls.remove(event.tool_call_id)
+            self._transcripts.append(edit, event, turn)
         elif event.type == "approval":
-            position = self._transcripts.append(edit, event, turn.id)
-            if len(turn.approvals) < WAITS_MAX:
+            position = self._transcripts.append(edit, event, turn)
+            if len(turn.approvals) < WAITS_MAX and not turn.superseded_by:
                 turn.approvals[event.signal[:_SIGNAL_CHARS_MAX]] = position
         elif event.type == "answer" and event.signal in turn.approvals:  # Other answers are not the thread's business.
             event.approval_id = rows.event_id(turn.id, turn.approvals.pop(event.signal))
-            self._transcripts.append(edit, event, turn.id)
+            self._transcripts.append(edit, event, turn)
         self._transcripts.save(edit)
+
+
+def _open_calls(turn: TurnRow, message: ThreadEvent) -> None:
+    """Remember a message's tool calls, within limits that keep the thread's head small."""
+    calls = message.tool_calls[:_OPEN_CALLS_MAX]
+    turn.open_calls[:] = [each.id for each in calls if len(each.id) <= _CALL_ID_CHARS_MAX]
 
 
 def _settable_part(sent: ThreadEvent) -> ThreadEvent:

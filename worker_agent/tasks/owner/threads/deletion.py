@@ -60,8 +60,9 @@ class ThreadDeletion:
         head = rows.read_head(home, thread)
         if head is None:
             return 0
-        for turn in reversed(head.turns):  # Cancelling the first one first would release the second.
-            row = self._table.row(home, turn.id)
+        # Cancelling the first turn first would release the second.
+        for task_id in [*(turn.id for turn in reversed(head.turns)), head.summary_task]:
+            row = self._table.row(home, task_id) if task_id else None
             if row:
                 self._cancel(home, row)
         is_running = any(turn.id in self._table.entries for turn in head.turns)
@@ -86,6 +87,11 @@ class ThreadDeletion:
         if home.keys(prefix, 1):
             self._continue_at(home, thread, 0)
         else:
+            rewinds = home.get(model.REWINDS + thread)
+            if rewinds:
+                home.put(model.REWINDS + thread, None)
+                totals.rows -= 1
+                totals.bytes -= model.row_bytes(model.REWINDS + thread, rewinds)
             home.put(model.HEAD + thread, None)
             totals.rows -= rows.ROWS_PER_THREAD
             totals.bytes -= model.head_bytes(thread)

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import get_args
+
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.api.v1.thread_pb2 import Thread, ThreadList, ThreadListRange, ThreadPage, ThreadRange, ThreadRow
+from coordinator.api.v1.thread_pb2 import (
+    Thread,
+    ThreadEvent,
+    ThreadList,
+    ThreadListRange,
+    ThreadPage,
+    ThreadRange,
+    ThreadRow,
+)
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.features.threads import model
+from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_ROWS
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.threads import rows
 
@@ -28,22 +40,22 @@ class ThreadReader:
             raise model.not_found(thread)
         return head
 
+    def get(self, home: Home, thread: str, scope: Scope) -> ThreadRow:
+        """Like `find`, but raise Refused if there is no such thread."""
+        head = self.find(home, thread, scope)
+        if head is None:
+            raise model.not_found(thread)
+        return head
+
     def read(self, home: Home, wanted: ThreadRange, scope: Scope) -> ThreadPage:
         """Return a page of a thread. Raises Refused if there is no such thread, or InvalidRequest."""
         limit = _checked_limit(wanted.limit, model.PAGE_EVENTS_MAX)
-        head = self.find(home, wanted.thread, scope)
-        if head is None:
-            raise model.not_found(wanted.thread)
-        end = head.thread.length + 1
-        positions = range(wanted.after + 1, min(wanted.before or end, end))
-        if wanted.HasField("after"):
-            events = rows.read_events(home, wanted.thread, positions[:limit])
-        else:  # Read backwards, so that a page that is cut short has the newest events.
-            events = rows.read_events(home, wanted.thread, positions[::-1][:limit])
-            events.reverse()
+        head = self.get(home, wanted.thread, scope)
+        page = _read_events(home, head.thread, wanted, limit)
         approval_positions = sorted(each for turn in head.turns for each in turn.approvals.values())
-        approvals = rows.read_events(home, wanted.thread, approval_positions)
-        return ThreadPage(thread=self._describe(home, head), events=events, approvals=approvals)
+        page.approvals.extend(rows.read_events(home, wanted.thread, approval_positions))
+        page.thread.CopyFrom(self.describe(home, head))
+        return page
 
     def list_threads(self, home: Home, wanted: ThreadListRange, scope: Scope) -> ThreadList:
         """Return a page of threads. It is shorter than the limit if the caller may not know of some."""
@@ -54,12 +66,13 @@ class ThreadReader:
             sequence, _, thread = stored.key.removeprefix(model.RECENT).partition("/")
             head = rows.read_head(home, thread)
             if head and model.covers(scope, head.thread):
-                page.threads.append(self._describe(home, head))
+                page.threads.append(self.describe(home, head))
             if len(recent) > limit:
                 page.next = sequence
         return page
 
-    def _describe(self, home: Home, head: ThreadRow) -> Thread:
+    def describe(self, home: Home, head: ThreadRow) -> Thread:
+        """Return a thread with its unfinished turns."""
         thread = Thread()
         thread.CopyFrom(head.thread)
         for turn in head.turns:
@@ -71,8 +84,52 @@ class ThreadReader:
                 has_started=bool(task.attempts or task.taker_id),
                 taker=task.taker_id,
                 needs_answer=bool(turn.approvals),
+                superseded_by=turn.superseded_by,
             )
         return thread
+
+
+def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) -> ThreadPage:
+    """Return a page with only its events, `summary` and `has_more`."""
+    view = wanted.view or "all"
+    if view not in get_args(model.View):
+        raise InvalidRequest(f"invalid view {view[:100]!r}; use {', '.join(get_args(model.View))}")
+    page = ThreadPage()
+    length = min(wanted.as_of or thread.length, thread.length)
+    summary_position = wanted.summary if wanted.as_of else thread.last_summary
+    if view == "history" and summary_position:
+        page.summary.CopyFrom(rows.read_event(home, thread.id, summary_position))
+    rewinds = rows.read_rewinds(home, thread)
+    if thread.last_rewind > length:
+        rewinds = [each for each in rewinds if each.position <= length]
+    coverage = Coverage(rewinds, page.summary)
+
+    first = wanted.after + 1
+    end = min(wanted.before or length + 1, length + 1)
+    # Without `after`, read backwards, so that a page that is cut short has the newest events.
+    is_backwards = not wanted.HasField("after")
+    positions: Iterable[int]
+    if view == "all":
+        positions = range(end - 1, first - 1, -1) if is_backwards else range(first, end)
+    else:
+        positions = coverage.uncovered(first, end, is_backwards=is_backwards)
+
+    events: list[ThreadEvent] = []
+    size_bytes = 0
+    for position in positions:
+        event = rows.read_event(home, thread.id, position)
+        if view == "all":
+            if rewinds:
+                event.superseded_by = event.superseded_by or coverage.superseded_by(position)
+        elif event.superseded_by or (view == "history" and event.type == "summary"):
+            continue
+        if len(events) == limit or size_bytes >= PAGE_BYTES:
+            page.has_more = True
+            break
+        events.append(event)
+        size_bytes += event.ByteSize()
+    page.events.extend(reversed(events) if is_backwards else events)
+    return page
 
 
 def _checked_limit(asked: int, limit_max: int) -> int:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, ThreadTotals, TurnRow
+from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadRow, ThreadTotals, TurnRow
 from coordinator.features.threads import model
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
@@ -45,6 +45,13 @@ def read_event(home: Home, thread: str, position: int) -> ThreadEvent:
     return ThreadEvent.FromString(home.get(model.event_key(thread, position)) or b"")
 
 
+def read_rewinds(home: Home, thread: Thread) -> Sequence[ThreadEvent]:
+    """Return the index of a thread's rewinds and resets, oldest first."""
+    if not thread.last_rewind:
+        return []
+    return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").events
+
+
 def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[ThreadEvent]:
     """Return the events at some positions, in that order, until they fill a page."""
     events = []
@@ -74,6 +81,12 @@ def has_turn(home: Home, task: Task) -> bool:
     head = read_head(home, task.thread)
     # A thread with a higher sequence number is a new one with the same id.
     return head is not None and not head.is_deleting and head.sequence <= task.sequence
+
+
+def is_withdrawn(home: Home, task: Task) -> bool:
+    """Return whether a later message has withdrawn the approval of a turn that has not stopped yet."""
+    found = find_turn(home, task) if task.thread else None
+    return found is not None and found.turn.is_withdrawn
 
 
 def open_approval(home: Home, task: Task, signal: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import Letter
-from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.threads import model
@@ -60,7 +60,7 @@ class Transcripts:
         self._followers.notify(edit.home, rows.follower_key(thread_id))
 
     def touch(self, edit: ThreadEdit, title: str) -> None:
-        """Move the thread to the top of the list, and give it a title if it has none."""
+        """Before a message is posted, move the thread to the top of the list, and give it a title if it has none."""
         head = edit.head
         thread = head.thread
         if head.updated_sequence:
@@ -71,15 +71,34 @@ class Transcripts:
         if not thread.title:
             words = title[: 4 * model.TITLE_CHARS].split()  # The text may be megabytes long.
             thread.title = " ".join(words)[: model.TITLE_CHARS]
+            head.title_position = thread.length + 1
 
-    def append(self, edit: ThreadEdit, event: ThreadEvent, turn_id: str) -> int:
-        """Store an event, and return its position."""
+    def set_title(self, home: Home, head: ThreadRow, title: str) -> None:
+        """Change the title of a thread whose head has just been read."""
+        head.thread.title = title
+        head.title_position = 0
+        self.save(self.begin(home, head))
+
+    def note_resident(self, home: Home, task: Task) -> None:
+        """Record that a resident program has answered a turn."""
+        found = rows.find_turn(home, task)
+        if found and not found.head.thread.has_resident:
+            found.head.thread.has_resident = True
+            self.save(self.begin(home, found.head))
+
+    def append(self, edit: ThreadEdit, event: ThreadEvent, turn: TurnRow | None = None) -> int:
+        """Store an event, and return its position. One that is part of no turn may name its task in `event.turn`."""
         thread = edit.head.thread
         thread.length += 1
         event.position = thread.length
-        event.turn = turn_id
+        if turn:
+            event.turn = turn.id
+            event.turn_position = turn.position
+            event.superseded_by = turn.superseded_by
+        else:
+            event.turn_position = event.position
         event.unix_ms = edit.now_ms
-        event.id = event.id or rows.event_id(turn_id, event.position)
+        event.id = event.id or rows.event_id(event.turn or event.type, event.position)
 
         key = model.event_key(thread.id, event.position)
         value = event.SerializeToString()
@@ -88,7 +107,7 @@ class Transcripts:
         edit.totals.bytes += model.row_bytes(key, value)
 
         delivery_task = self._context.delivery_tasks.get(thread.id)
-        if delivery_task and _is_for_user(event):
+        if delivery_task and not event.superseded_by and _is_for_user(event):
             self._deliver(edit.home, delivery_task, event)
         return event.position
 
@@ -98,7 +117,7 @@ class Transcripts:
             return False
         message.id = draft.id
         turn.stored_outputs = draft.end
-        turn.last_message = self.append(edit, message, turn.id)
+        turn.last_message = self.append(edit, message, turn)
         turn.stored_chars += len(without_spaces(message.text))
         return True
 

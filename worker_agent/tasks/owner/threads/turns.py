@@ -12,11 +12,12 @@ import msgspec
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskSubmission
-from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow
+from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.model import state_name, user_error
 from coordinator.features.threads import model
+from coordinator.features.threads.spans import Coverage
 from worker_agent.data.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
 from worker_agent.tasks.owner.drafts import Draft
@@ -24,14 +25,19 @@ from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
+
+WITHDRAWN_ERROR = ("withdrawn", "a later message has withdrawn its request for approval")
+"""The code and the text of such a turn's end."""
 
 
 class Turns:
     """Opens and closes the turns of one shard's threads."""
 
-    def __init__(self, transcripts: Transcripts) -> None:
+    def __init__(self, transcripts: Transcripts, summaries: Summaries) -> None:
         self._transcripts = transcripts
+        self._summaries = summaries
 
     def begin(self, home: Home, task: Task, message: ThreadEvent) -> None:
         """Store the message of a task that has passed `check_post`, and has its sequence number."""
@@ -42,9 +48,12 @@ class Turns:
         self._transcripts.touch(edit, title=message.text or message.attachments[0].filename)
         event = ThreadEvent(type="user", id=message.id, text=message.text, attachments=message.attachments)
         event.DiscardUnknownFields()
-        position = self._transcripts.append(edit, event, task.id)
+        position = head.thread.length + 1
         task.thread_position = position
-        head.turns.add(id=task.id, position=position, last_message=position)
+        head.thread.last_turn = position
+        head.thread.last_posted = position
+        turn = head.turns.add(id=task.id, position=position, last_message=position)
+        self._transcripts.append(edit, event, turn)
         self._transcripts.save(edit)
 
     def reopen(self, home: Home, task: Task) -> None:
@@ -52,11 +61,13 @@ class Turns:
         if not rows.has_turn(home, task):
             return
         edit = self._transcripts.begin_or_create(home, task.thread)
+        coverage = Coverage(rows.read_rewinds(home, edit.head.thread))
         edit.head.turns.add(
             id=task.id,
             position=task.thread_position,
             stored_outputs=task.outputs,
             last_message=edit.head.thread.length,
+            superseded_by=coverage.superseded_by(task.thread_position),
         )
         self._transcripts.save(edit)
 
@@ -76,7 +87,7 @@ class Turns:
             edit, _last_message(home, task, turn=turn, draft=draft), turn=turn, draft=draft
         )
 
-        error_code, error_text = user_error(task)
+        error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else user_error(task)
         end = ThreadEvent(
             type="end",
             state=state_name(task.state),
@@ -85,19 +96,20 @@ class Turns:
             taker=task.taker_id,
             finish_reason=task.finish_reason,
         )
-        self._transcripts.append(edit, end, task.id)
+        self._transcripts.append(edit, end, turn)
+        if turn.summary_arguments:
+            self._summaries.start_task(edit, turn)
         found.head.turns.remove(turn)
         self._transcripts.save(edit)
 
 
-def check_post(home: Home, submission: TaskSubmission) -> Accept | None:
+def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -> Accept | None:
     """Check that a thread has room for a turn, and return the write that keeps its attachments, if it has any.
 
     Raises:
         CoordinatorError: The turn is refused.
     """
     thread = submission.thread
-    head = rows.read_head(home, thread)
     if head and head.is_deleting:
         raise Overloaded(f"thread {thread!r} is being deleted; try again", retry_after_s=0.5)
     if head and len(head.turns) >= model.OPEN_TURNS_MAX:

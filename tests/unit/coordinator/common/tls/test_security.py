@@ -279,6 +279,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "SignalTask",
                 "ListThreads",
                 "ReadThread",
+                "SearchThreads",
+                "UpdateThread",
                 "DeleteThread",
                 "SetSecret",
                 "ListSecrets",

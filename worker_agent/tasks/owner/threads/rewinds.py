@@ -1,0 +1,193 @@
+"""Rewind and reset threads. Pure. coordinator/features/threads/spans.py works out what readers then see.
+
+Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
+keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind, ThreadRow, ThreadSpan, TurnRow
+from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
+from coordinator.features.threads import model
+from coordinator.features.threads.spans import Coverage, index_entry
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads import rows, summaries
+from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
+
+EXAMINED_EVENTS_MAX = 1_000
+EXAMINED_BYTES_MAX = 16 << 20
+"""A rewind looks at this much after its message, on the event loop. Whatever follows is superseded unseen."""
+TOOL_NAMES_MAX = 50
+_TOOL_NAME_CHARS_MAX = 128
+_NOT_APPROVED = ("", "false")
+"""The values of an answer after which a call has not run."""
+
+
+class Rewinds:
+    """Rewinds the threads of one shard. `cancel` cancels a task."""
+
+    def __init__(self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Home, TaskRow], None]) -> None:
+        self._table = table
+        self._transcripts = transcripts
+        self._cancel = cancel
+
+    def request(self, home: Home, head: ThreadRow, rewind: ThreadRewind, event_id: str) -> None:
+        """Apply a caller's rewind that starts no turn, unless one with its id has been. Raises like `check_rewind`."""
+        model.check_id(event_id)
+        if event_id and any(each.id == event_id for each in rows.read_rewinds(home, head.thread)):
+            return
+        problem = rows.describe_fullness(home, shares=1)
+        if problem:
+            raise QueueFull(problem, is_user_limit=True)
+        check_rewind(home, head.thread.id, rewind)
+        self.apply(home, head.thread.id, rewind, event_id)
+
+    def apply(self, home: Home, thread: str, rewind: ThreadRewind, event_id: str = "") -> None:
+        """Store a rewind that has passed `check_rewind`, and cancel the turns that it supersedes."""
+        head = rows.read_head(home, thread)
+        if head is None:  # A reset before the first message.
+            return
+        if rewind.is_reset:
+            event = ThreadEvent(type="reset", id=event_id, covers=ThreadSpan(start=1))
+            self._store(home, head, event, list(head.turns))
+            return
+
+        start = rewind.position
+        later = _visible_from(home, head, start)
+        taker_id = self._taker_of(home, later)
+        last_summary = summaries.latest_before(home, head, start)
+        event = ThreadEvent(type="rewind", id=event_id, covers=ThreadSpan(start=start))
+        superseded = []
+        for each in later:
+            is_of_earlier_turn = each.turn_position < start and each.turn != taker_id
+            is_valid_summary = each.type == "summary" and each.covers.end <= start
+            if is_of_earlier_turn or is_valid_summary:
+                event.covers.kept.append(each.position)
+            else:
+                superseded.append(each)
+        event.tool_names.extend(_tools_that_ran(superseded))
+        if head.title_position >= start:  # It would go on showing the message that was edited away.
+            head.thread.title = ""
+            head.title_position = 0
+        head.thread.last_summary = last_summary
+        self._store(home, head, event, [each for each in head.turns if each.position >= start or each.id == taker_id])
+
+    def reset_for(self, home: Home, head: ThreadRow, task: Task) -> None:
+        """Reset a thread for a handler. If that runs a turn of this thread, the conversation starts anew with it."""
+        if head.thread.has_resident:
+            return
+        event = ThreadEvent(type="reset", turn=task.id, covers=ThreadSpan(start=1))
+        turns = list(head.turns)
+        own = next((each for each in turns if each.id == task.id), None)
+        if own:
+            if own.superseded_by:
+                return
+            later = _visible_from(home, head, own.position)
+            kept = [each for each in later if each.turn_position >= own.position and each.type != "summary"]
+            event.covers.kept.extend(each.position for each in kept)
+            turns = [each for each in turns if each.position < own.position]
+        self._store(home, head, event, turns)
+
+    def _taker_of(self, home: Home, later: Sequence[ThreadEvent]) -> str | None:
+        """Return the turn that has taken the first event's message. Its reply is that message's too."""
+        turn_id = later[0].turn
+        for event in later:
+            if event.type == "end" and event.turn == turn_id:
+                return event.taker or None
+        row = self._table.row(home, turn_id)
+        return row.task.taker_id if row and row.task.taker_id else None
+
+    def _store(self, home: Home, head: ThreadRow, event: ThreadEvent, turns: list[TurnRow]) -> None:
+        """Append a rewind or a reset, and cancel the unfinished turns that it supersedes."""
+        thread = head.thread
+        edit = self._transcripts.begin(home, head)
+        event.covers.end = thread.length + 1
+        position = self._transcripts.append(edit, event)
+        _add_to_index(edit, event)
+        thread.last_rewind = position
+        if event.type == "reset":
+            thread.last_reset = position
+            thread.last_summary = 0
+        for turn in head.turns:  # The history that they have read may be shorter now.
+            turn.summary_arguments = ""
+        for turn in turns:
+            turn.superseded_by = turn.superseded_by or position
+            turn.approvals.clear()
+        self._transcripts.save(edit)
+
+        for turn in reversed(turns):  # Cancelling the first one first would release the second.
+            row = self._table.row(home, turn.id)
+            if row:
+                del row.task.questions[:]  # It may take a moment to stop, and must accept no answer meanwhile.
+                self._cancel(home, row)
+
+
+def check_rewind(home: Home, thread: str, rewind: ThreadRewind) -> None:
+    """Raise Refused or InvalidRequest unless a thread can be rewound as asked."""
+    head = rows.read_head(home, thread)
+    if head is None:
+        if rewind.is_reset:
+            return
+        raise model.not_found(thread)
+    if head.thread.has_resident:
+        raise model.has_resident(thread)
+    if rewind.HasField("seen") and not head.thread.last_posted <= rewind.seen <= head.thread.length:
+        problem = f"thread {thread!r} has changed since position {rewind.seen}; load it again"
+        raise Refused(RefusalReason.PRECONDITION, problem)
+    if rewind.is_reset:
+        return
+    if rows.read_event(home, thread, rewind.position).type != "user":
+        raise model.no_message_at(thread, rewind.position)
+    if Coverage(rows.read_rewinds(home, head.thread)).superseded_by(rewind.position):
+        problem = f"the message at position {rewind.position} of thread {thread!r} is superseded; load the thread again"
+        raise Refused(RefusalReason.PRECONDITION, problem)
+
+
+def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEvent]:
+    """Return the first visible events from a position on."""
+    positions = Coverage(rows.read_rewinds(home, head.thread)).uncovered(position, head.thread.length + 1)
+    events = []
+    size_bytes = 0
+    for each in islice(positions, EXAMINED_EVENTS_MAX):
+        event = rows.read_event(home, head.thread.id, each)
+        if not event.superseded_by:
+            events.append(event)
+        size_bytes += event.ByteSize()
+        if size_bytes >= EXAMINED_BYTES_MAX:
+            break
+    return events
+
+
+def _tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
+    """Return the names of the tools that some events have called, each once."""
+    approved = {each.approval_id for each in events if each.type == "answer" and each.value not in _NOT_APPROVED}
+    not_run: set[tuple[str, str]] = set()
+    for event in events:
+        if event.type == "approval" and event.id not in approved:
+            not_run.update((event.turn, call.id) for call in event.tool_calls)
+        elif event.type == "tool" and event.is_withdrawn:
+            not_run.add((event.turn, event.tool_call_id))
+    names: list[str] = []
+    for event in events:
+        names += event.tool_names  # An earlier rewind's note is superseded with it.
+        names += [call.name[:_TOOL_NAME_CHARS_MAX] for call in event.tool_calls if (event.turn, call.id) not in not_run]
+    return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
+
+
+def _add_to_index(edit: ThreadEdit, rewind: ThreadEvent) -> None:
+    key = model.REWINDS + edit.head.thread.id
+    old = edit.home.get(key) or b""
+    # Serialized messages merge by concatenation, so the earlier entries need no parsing.
+    new = old + RewindsRow(events=[index_entry(rewind)]).SerializeToString()
+    edit.home.put(key, new)
+    if old:
+        edit.totals.bytes += len(new) - len(old)
+    else:
+        edit.totals.rows += 1
+        edit.totals.bytes += model.row_bytes(key, new)

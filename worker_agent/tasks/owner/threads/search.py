@@ -1,0 +1,140 @@
+"""Search a user's threads by scanning their events, newest first. Pure.
+
+There is no index to keep, replicate or erase. One call examines a bounded number of events, and returns where the next
+goes on. It uses only a `Reader`, so it can run on a snapshot in another thread.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadMatches, ThreadRow, ThreadSearch
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.scope import Scope
+from coordinator.features.threads import model
+from coordinator.features.threads.search import MATCHES_DEFAULT, Query, check_search
+from coordinator.features.threads.spans import Coverage
+from worker_agent.data.state.generation import read_generation
+from worker_agent.data.storage.interface import Reader
+from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS
+
+BYTES_ON_LOOP = PAGE_BYTES // 4
+BYTES_OFF_LOOP = 32 << 20
+"""How much one call examines, if it runs on the event loop or in another thread."""
+_ROW_COST_BYTES = 256
+_THREAD_COST_BYTES = 2048
+"""What an event and a thread count in addition to their size, because even an empty one takes time."""
+_SCANNED_ROWS = 64
+"""Each may have megabytes."""
+_CURSOR = re.compile("([0-9a-f]{1,14})-([0-9a-f]{1,8})")
+_NEWEST = 0xFFFFFFFF
+
+
+class _Cursor(NamedTuple):
+    """A search goes on with the events before `position`, in the thread that was updated at `sequence`."""
+
+    sequence: int
+    position: int
+
+    @classmethod
+    def parse(cls, text: str) -> _Cursor:
+        found = _CURSOR.fullmatch(text)
+        if not found:
+            raise InvalidRequest(f"invalid start {text[:100]!r}; use the `next` of the previous page")
+        return cls(int(found[1], 16), int(found[2], 16))
+
+    def encode(self) -> str:
+        return f"{self.sequence:x}-{self.position:x}"
+
+
+def search_threads(reader: Reader, *, user: str, search: ThreadSearch, scope: Scope, bytes_max: int) -> ThreadMatches:
+    """Return a page of matches from the threads that a caller may know of. Raises InvalidRequest or CorruptData."""
+    check_search(search)
+    start = _Cursor.parse(search.start) if search.start else None
+    generation = read_generation(reader, user)
+    if generation and generation.is_erasing:
+        return ThreadMatches()
+    scan = _Scan(reader, user=user, search=search, bytes_max=bytes_max)
+    for head in scan.heads(start):
+        is_continued = start is not None and (bool(search.thread) or head.updated_sequence == start.sequence)
+        before = start.position if start and is_continued else _NEWEST
+        if not scan.is_full and not head.is_deleting and model.covers(scope, head.thread):
+            before = scan.examine(head.thread, before)
+        if scan.is_full and before > 1:
+            scan.page.next = _Cursor(head.updated_sequence, before).encode()
+            break
+        scan.room_bytes -= _THREAD_COST_BYTES
+    return scan.page
+
+
+class _Scan:
+    """The work on one page."""
+
+    def __init__(self, reader: Reader, *, user: str, search: ThreadSearch, bytes_max: int) -> None:
+        self._reader = reader
+        self._user = user
+        self._only_thread = search.thread
+        self._query = Query(search.query)
+        self._limit = search.limit or MATCHES_DEFAULT
+        self.room_bytes = bytes_max
+        self.page = ThreadMatches()
+
+    @property
+    def is_full(self) -> bool:
+        return self.room_bytes <= 0 or len(self.page.matches) >= self._limit
+
+    def heads(self, start: _Cursor | None) -> Iterator[ThreadRow]:
+        """Yield the threads to examine, the most recently updated one first."""
+        if self._only_thread:
+            yield from self._head_of(self._only_thread)
+            return
+        before = model.recent_key("", start.sequence + 1) if start else model.RECENT + AFTER_HEX
+        while True:
+            recent = self._reader.scan_back(self._user, before, model.RECENT, PAGE_ROWS)
+            for item in recent:
+                yield from self._head_of(item.key.rpartition("/")[2])
+            if len(recent) < PAGE_ROWS:
+                return
+            before = recent[-1].key
+
+    def _head_of(self, thread: str) -> list[ThreadRow]:
+        return [ThreadRow.FromString(item.value) for item in self._reader.get(self._user, [model.HEAD + thread])]
+
+    def examine(self, thread: Thread, before: int) -> int:
+        """Add a thread's matches before a position, until the page is full. Return the last position examined."""
+        rewinds = self._rewinds_of(thread)
+        # What precedes a reset is still the user's conversation. What was edited away is not.
+        edits = Coverage([each for each in rewinds if each.type == "rewind"])
+        resets = {each.position for each in rewinds if each.type == "reset"}
+        prefix = f"{model.EVENTS}{thread.id}/"
+        while before > 1:
+            items = self._reader.scan_back(self._user, model.event_key(thread.id, before), prefix, _SCANNED_ROWS)
+            if not items:
+                break
+            for item in items:
+                event = ThreadEvent.FromString(item.value)
+                self.room_bytes -= len(item.value) + _ROW_COST_BYTES
+                if event.type in ("user", "assistant") and self._query.matches(event.text):
+                    is_late_event_of_edit = event.superseded_by and event.superseded_by not in resets
+                    if not is_late_event_of_edit and not edits.superseded_by(event.position):
+                        self._add(thread, event)
+                if self.is_full:
+                    return event.position
+            before = event.position
+        return 1
+
+    def _rewinds_of(self, thread: Thread) -> list[ThreadEvent]:
+        items = self._reader.get(self._user, [model.REWINDS + thread.id]) if thread.last_rewind else []
+        return [each for item in items for each in RewindsRow.FromString(item.value).events]
+
+    def _add(self, thread: Thread, event: ThreadEvent) -> None:
+        self.page.matches.add(
+            thread=thread.id,
+            title=thread.title,
+            position=event.position,
+            type=event.type,
+            unix_ms=event.unix_ms,
+            excerpt=self._query.excerpt(event.text),
+        )

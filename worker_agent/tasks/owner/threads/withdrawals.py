@@ -1,0 +1,103 @@
+"""Withdraw the approvals that a later message has overtaken. Pure.
+
+A user who is asked to approve a payment of 500, and writes "make it 50", must not be left with two open approvals. The
+message may also arrive just before the question. So this runs whenever a message is accepted, or an approval opens.
+
+An answer wins once its signal is stored with the task, even if the handler has not seen it. A message wins by
+cancelling the turn and closing its questions in one write, after which every answer is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
+from coordinator.features.threads.spans import Coverage
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
+
+NOT_APPROVED = "Not approved: the user sent a new message instead of answering. This call did not run."
+_STOPPED_AT_QUESTION = (
+    "The turn stopped at this question to the user: {question}\n"
+    "The user sent a new message instead of answering, so that was not approved and did not run."
+)
+"""For a turn's calls without a result, if its approval does not say which one it is for."""
+_OTHERS_UNKNOWN = " If this call is not what the question was about, its outcome is unknown."
+_QUESTION_CHARS_MAX = 500
+
+
+class Withdrawals:
+    """Withdraws the approvals of one shard's threads. `cancel` cancels a task."""
+
+    def __init__(self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Home, TaskRow], None]) -> None:
+        self._table = table
+        self._transcripts = transcripts
+        self._cancel = cancel
+
+    def before_message(self, home: Home, head: ThreadRow) -> None:
+        """Withdraw the open approvals of a thread to which a message is about to be added."""
+        self._withdraw(home, head, [turn for turn in head.turns if turn.approvals])
+
+    def after_question(self, home: Home, row: TaskRow) -> None:
+        """Withdraw the open approvals of a turn, if its user has written again since it began."""
+        found = rows.find_turn(home, row.task)
+        if found and found.turn.approvals and self._has_later_message(home, found.head, found.turn):
+            self._withdraw(home, found.head, [found.turn])
+
+    def _has_later_message(self, home: Home, head: ThreadRow, turn: TurnRow) -> bool:
+        position = head.thread.last_turn
+        if position <= turn.position or Coverage(rows.read_rewinds(home, head.thread)).superseded_by(position):
+            return False
+        # A turn that has taken the latest message asks its question knowing of it.
+        for other in head.turns:
+            row = self._table.row(home, other.id) if other.position == position else None
+            if row and row.task.taker_id == turn.id:
+                return False
+        return True
+
+    def _withdraw(self, home: Home, head: ThreadRow, turns: list[TurnRow]) -> None:
+        edit = self._transcripts.begin(home, head)
+        withdrawn = []
+        for turn in turns:
+            row = self._table.row(home, turn.id)
+            if row is None or any(signal.name in turn.approvals for signal in row.task.signals):
+                continue  # The answer came first.
+            approvals = [rows.read_event(home, head.thread.id, each) for each in sorted(turn.approvals.values())]
+            if not all(each.outlasts_messages for each in approvals):
+                self._close(edit, turn, approvals)
+                withdrawn.append(row)
+        if withdrawn:
+            self._transcripts.save(edit)
+        for row in reversed(withdrawn):
+            del row.task.questions[:]
+            self._cancel(home, row)
+
+    def _close(self, edit: ThreadEdit, turn: TurnRow, approvals: list[ThreadEvent]) -> None:
+        """Say in the transcript that a turn's approvals got no answer, and that their calls did not run."""
+        for approval in approvals:
+            answer = ThreadEvent(type="answer", signal=approval.signal, approval_id=approval.id, is_withdrawn=True)
+            self._transcripts.append(edit, answer, turn)
+        for result in _results_of(turn, approvals):
+            self._transcripts.append(edit, result, turn)
+        turn.approvals.clear()
+        turn.is_withdrawn = True
+
+
+def _results_of(turn: TurnRow, approvals: list[ThreadEvent]) -> list[ThreadEvent]:
+    """Return the results of the tool calls that have waited for some withdrawn approvals."""
+    call_ids = list(dict.fromkeys(call.id for approval in approvals for call in approval.tool_calls))
+    text = NOT_APPROVED
+    is_certain = True
+    if not call_ids:  # A handler with its own tool loop has used `ctx.wait_for`.
+        call_ids = list(turn.open_calls)
+        text = _STOPPED_AT_QUESTION.format(question=approvals[0].text[:_QUESTION_CHARS_MAX] or approvals[0].signal)
+        is_certain = len(call_ids) == 1
+        if not is_certain:
+            text += _OTHERS_UNKNOWN
+    return [
+        ThreadEvent(type="tool", tool_call_id=call_id, text=text, is_error=True, is_withdrawn=is_certain)
+        for call_id in call_ids
+    ]
