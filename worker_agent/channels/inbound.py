@@ -40,6 +40,9 @@ from worker_agent.sdk.context import Context, current_context
 
 RECEIVED_KEPT = 200
 """A repetition of one of this many latest messages is dropped."""
+NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
+ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
+ANSWER_NEEDS_CODE = "To answer the question, please add its number to your YES or NO."
 
 
 class Router:
@@ -121,7 +124,7 @@ class Receiver:
         self._received_key = f"channels/received/{provider.name}"
 
     async def receive(self, ctx: Context, incoming: Incoming, since_ms: int, has_valid_code: bool) -> None:
-        """Turn a message into a link, the answer to an approval, or a turn."""
+        """Turn a message into a link, the answer to an approval, a reset, or a turn."""
         if has_valid_code:
             await self._links.replace(ctx, incoming.address, since_ms)
             await self._remember(ctx, incoming)
@@ -155,9 +158,27 @@ class Receiver:
         elif answer:
             was_open = await ctx.step("answer", self._answer_approval, link.secret, answer)
             if not was_open:
-                await self._say(ctx, "No open question has that code.")
+                await self._say(ctx, NO_OPEN_QUESTION)
+        elif model.is_answer_without_code(incoming.text) and await ctx.step("check", self._awaits_answer):
+            # As a message, it would withdraw the approval. As an answer, it could come from a forged sender.
+            await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
+        elif model.is_reset(incoming.text):
+            await self._reset(ctx, incoming)
         elif incoming.text.strip() or incoming.media:
             await self._start_turn(ctx, incoming)
+
+    async def _awaits_answer(self) -> bool:
+        """Return whether the thread has an approval that a message would withdraw."""
+        page = await current_context().threads.get(self._thread_id)._page(0, 1)
+        return not all(each.outlasts_messages for each in page.approvals)
+
+    async def _reset(self, ctx: Context, incoming: Incoming) -> None:
+        try:
+            await ctx.threads.get(self._thread_id).reset()
+        except Refused:  # A resident program keeps its own history, and may know this command.
+            await self._start_turn(ctx, incoming)
+        else:
+            await self._say(ctx, "This is a new conversation.")
 
     async def _answer_approval(self, secret: str, answer: Answer) -> bool:
         """Answer the open approval that has the answer's code, and return whether there was one."""

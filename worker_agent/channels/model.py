@@ -12,6 +12,8 @@ from coordinator.features.threads.calls import File
 _LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
 _ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_ANSWER_WITHOUT_CODE = re.compile(r"\s*(yes|no)[.!]?\s*", re.IGNORECASE)
+_RESET = re.compile(r"\s*/new[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
 """The room that a message leaves for saying how to answer it."""
 
@@ -74,6 +76,16 @@ def find_answer(text: str) -> Answer | None:
     """Return the answer that is a message's first line, if any."""
     match = _ANSWER.match(text)
     return Answer(is_yes=match[1].lower() == "yes", code=match[2]) if match else None
+
+
+def is_answer_without_code(text: str) -> bool:
+    """Return whether a message is only "yes" or "no"."""
+    return bool(_ANSWER_WITHOUT_CODE.fullmatch(text))
+
+
+def is_reset(text: str) -> bool:
+    """Return whether a message's first line is "/new"."""
+    return bool(_RESET.match(text))
 
 
 def answer_code(secret: str, approval_id: str, digits: int) -> str:

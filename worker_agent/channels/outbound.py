@@ -49,9 +49,15 @@ class Deliverer:
         events = await ctx.threads.get(self._thread_id).events(before=position + 1, limit=1)
         if not events or events[0].id != event_id:
             return  # The thread has been deleted.
+        if events[0].type == "approval" and not await ctx.step("check", self._is_open, event_id):
+            return  # A message that crossed it has withdrawn it, or it was answered elsewhere.
         details = await ctx.state.get(self._links.details_key, {})
         for part in _parts_of(events[0], self._provider.text_chars_max):
             await ctx.step("send", self._send, part, details)
+
+    async def _is_open(self, approval_id: str) -> bool:
+        page = await current_context().threads.get(self._thread_id)._page(0, 1)
+        return any(each.id == approval_id for each in page.approvals)
 
     async def _send(self, part: _Part, details: dict[str, str]) -> None:
         ctx = current_context()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.api.records import Thread, ThreadEvent
+from coordinator.api.records import Thread, ThreadEvent, ThreadMatch
 from coordinator.common.console.output import multiline
 from coordinator.features.tasks.history import shorten
 
@@ -22,7 +22,15 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
     if event.type == "tool":
         lines = ["failed: " * event.is_error + shorten(event.text, tool_chars_max)]
     elif event.type == "answer":
-        lines = [f"{event.value} from {event.sender}" if event.value else "none was given"]
+        missing = "withdrawn by a later message" if event.is_withdrawn else "none was given"
+        lines = [f"{event.value} from {event.sender}" if event.value else missing]
+    elif event.type == "rewind":
+        tools = f"; these tools had run: {', '.join(event.tool_names)}" if event.tool_names else ""
+        lines = [f"back to before position {event.covers.start}{tools}"]
+    elif event.type == "reset":
+        lines = ["the conversation starts anew"]
+    elif event.type == "summary":
+        lines = [f"[until position {event.covers.end - 1}]", event.text]
     elif event.type == "end":
         lines = [f"{event.state} ({event.error_code}): {event.text}" if event.error_code else event.state]
     for call in event.tool_calls:
@@ -35,3 +43,8 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
 def event_text(event: ThreadEvent, prefix: str = "") -> str:
     """Format an event with its type on every line, so that no text can pass for another event."""
     return multiline(describe(event), f"{prefix}{event.type}: ")
+
+
+def match_text(match: ThreadMatch) -> str:
+    """Format a result of a search on one line."""
+    return multiline(" ".join(match.excerpt.split()), f"{match.thread} {match.position} {match.type}: ")

@@ -56,7 +56,7 @@ class Instance(Process):
         self.spawn(self._run)
 
     def _start(self, held: Held) -> Listener:
-        return Handler(self, held).link
+        return self.world.handler_type(self, held).link
 
     async def _run(self) -> None:
         while True:

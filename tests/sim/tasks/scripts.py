@@ -21,6 +21,13 @@ CATALOG = Catalog(
     },
     pipelines={"pipe": PipelineDefinition(name="pipe", stages=[PipelineStage(task="work", buffer=50)] * 2)},
 )
+# For threads.py.
+CATALOG.tasks["talk"].CopyFrom(
+    TaskDefinition(name="talk", pool=POOL, serial=True, is_serial_in_thread=True, attempts_max=1000)
+)
+CATALOG.tasks["summarize"].CopyFrom(
+    TaskDefinition(name="summarize", pool=POOL, attempts_max=1000, traits={"summarizes_threads": True})
+)
 ERASED = "eve"
 USERS = ("ann", "bob", "cy", "dee", ERASED)
 SIGNALS = 3

@@ -21,7 +21,7 @@ from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks import model
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
-from tests.sim.tasks.instance import Instance
+from tests.sim.tasks.instance import Handler, Instance
 from tests.sim.tasks.oracle import Oracle
 from tests.sim.tasks.processes import START_MS, Kernel, Pipe, Process
 from tests.sim.tasks.scripts import ERASED, POOL, SIGNALS, USERS, Script, Scripts
@@ -43,6 +43,9 @@ FAULTS += ("freeze instance", "kill instance", "kill both")
 class World(Kernel):
     """Three shard workers with a shard each, and two instances. Use it inside `running`."""
 
+    handler_type = Handler
+    oracle_type = Oracle
+
     def __init__(self, seed: int, slots: int = 3, reserved_slots: int = 0, outputs_per_step: int = 3) -> None:
         super().__init__(seed)
         pool = PoolSettings(POOL, reserved_slots=reserved_slots)
@@ -51,7 +54,7 @@ class World(Kernel):
         self.outputs_per_step = outputs_per_step
         self.scripts = Scripts()
         self.starts: list[Script] = []
-        self.oracle = Oracle(self, self.scripts)
+        self.oracle = self.oracle_type(self, self.scripts)
         self.refusing: set[str] = set()
         """The hosts of dead instances whose machines are up."""
         self.workers = {name: Worker(self, name) for name in ("w0", "w1", "w2")}
@@ -85,14 +88,7 @@ class World(Kernel):
         rng = self.rng
         self.trouble, self._aimed_share = rng.choice((0, 0.01, 0.05)), rng.choice((0.01, 0.1))
         self._faults = rng.sample(FAULTS, rng.choice((1, 2, 4, len(FAULTS))))
-        self.scripts.chats = rng.choice((3, 3, 30))
-        users = rng.sample((*USERS, ""), rng.randint(2, 6))
-        for _ in range(30):
-            self.at(
-                rng.uniform(0, BUSY_S), partial(self.start, self._use, self.scripts.generate(rng, rng.choice(users)))
-            )
-        for _ in range(10):
-            self.at(rng.uniform(0, BUSY_S), partial(self.start, self._count, rng.choice(USERS)))
+        self.add_callers()
         for _ in range(rng.choice((3, 10, 30))):
             self.at(rng.uniform(0, BUSY_S), partial(self._fault, rng.randrange(HASH_SPACE)))
         self.run_for(BUSY_S)
@@ -105,6 +101,17 @@ class World(Kernel):
         assert not self._task_rows(), f"rows are left: {self._task_rows()[:5]}"
         self.run_for(1)
         self._check_memory()
+
+    def add_callers(self) -> None:
+        rng = self.rng
+        self.scripts.chats = rng.choice((3, 3, 30))
+        users = rng.sample((*USERS, ""), rng.randint(2, 6))
+        for _ in range(30):
+            self.at(
+                rng.uniform(0, BUSY_S), partial(self.start, self._use, self.scripts.generate(rng, rng.choice(users)))
+            )
+        for _ in range(10):
+            self.at(rng.uniform(0, BUSY_S), partial(self.start, self._count, rng.choice(USERS)))
 
     def _task_rows(self) -> list[str]:
         """A one-time schedule keeps its status and a timer for a day, to show its last run."""

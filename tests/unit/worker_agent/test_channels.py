@@ -13,6 +13,7 @@ from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_OUTAGE, Task, TaskAttemp
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent import App, Context, File
 from worker_agent.channels import Channel, Incoming, Outgoing
+from worker_agent.channels.inbound import NO_OPEN_QUESTION
 from worker_agent.channels.model import split
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.testing import AppTester
@@ -94,7 +95,7 @@ async def test_an_answer_needs_the_channels_code(pigeon: Pigeon) -> None:
     (question,) = await pigeon.say("ask")
     assert len(code := question.rpartition(" ")[2]) == 20
     assert await pigeon.say(f"no {code}\r\n\r\n> {question}") == ["False"]
-    assert await pigeon.say(f"yes {code}") == ["No open question has that code."]
+    assert await pigeon.say(f"yes {code}") == [NO_OPEN_QUESTION]
 
 
 @pytest.mark.parametrize(

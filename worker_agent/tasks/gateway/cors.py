@@ -11,7 +11,7 @@ from aiohttp.typedefs import Handler
 from coordinator.common.model.errors import Forbidden
 
 _PREFLIGHT = {
-    "Access-Control-Allow-Methods": "GET, POST, PUT, DELETE",
+    "Access-Control-Allow-Methods": "GET, POST, PUT, PATCH, DELETE",
     "Access-Control-Max-Age": "7200",
 }
 _ALLOWED = (

@@ -46,6 +46,9 @@ def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str
             schema.BlobPage,
             schema.SecretList,
             schema.PostedMessage,
+            schema.Rewind,
+            schema.Regeneration,
+            schema.ThreadTitle,
             schema.Posted,
             schema.Error,
         ]
@@ -147,13 +150,23 @@ def _thread_paths() -> Json:
         described["responses"][status] = described["responses"].pop("200")
         return described
 
+    def with_body(name: str, described: Json) -> Json:
+        return described | {"requestBody": {"required": True, "content": _content(_ref(name))}}
+
     user = schema.UserQuery
     listing = operation("list_threads", "List a user's threads.", schema.ThreadListQuery, "`threads` and `next`.")
     page = "`thread`, its `events`, and its open `approvals`."
     read = operation("read_thread", "Get a page of a thread.", schema.ThreadQuery, page, thread)
     delete = operation("delete_thread", "Delete a thread, and stop its turns.", user, "It does not exist now.", thread)
     post = _operation("post_message", "Start a turn.", [thread, *_query(user)], _response(schema.Posted))
-    post["requestBody"] = {"required": True, "content": _content(_ref("PostedMessage"))}
+    again = _operation("regenerate", "Answer a message again.", [thread, *_query(user)], _response(schema.Posted))
+    rename = operation("rename_thread", "Change a thread's title.", user, "The thread.", thread)
+    rewind = operation("rewind_thread", "Supersede a thread from a message on.", user, "The thread.", thread)
+    reset = operation("reset_thread", "Start a conversation anew.", user, "The thread.", thread)
+    matches = "`matches`, newest first, and `next`. Even an empty page may have a `next`."
+    search = operation(
+        "search_threads", "Search a thread, or all with the id `-`.", schema.SearchQuery, matches, thread
+    )
     events = "A server-sent event for each event and draft of the thread."
     follow = operation("follow_thread", "Follow a thread across turns.", schema.FollowQuery, events, thread)
     answer = operation("answer_approval", "Answer an approval.", user, "The answer is durable.", thread, approval)
@@ -162,8 +175,16 @@ def _thread_paths() -> Json:
     download = operation("get_attachment", "Download an attachment.", user, "Its content.", thread, position, index)
     return {
         "/v1/threads": {"get": listing},
-        "/v1/threads/{id}": {"get": read, "delete": with_status("204", delete)},
-        "/v1/threads/{id}/messages": {"post": with_status("202", post)},
+        "/v1/threads/{id}": {
+            "get": read,
+            "patch": with_body("ThreadTitle", rename),
+            "delete": with_status("204", delete),
+        },
+        "/v1/threads/{id}/messages": {"post": with_status("202", with_body("PostedMessage", post))},
+        "/v1/threads/{id}/regenerate": {"post": with_status("202", with_body("Regeneration", again))},
+        "/v1/threads/{id}/rewind": {"post": with_body("Rewind", rewind)},
+        "/v1/threads/{id}/reset": {"post": reset},
+        "/v1/threads/{id}/search": {"get": search},
         "/v1/threads/{id}/events": {"get": follow},
         "/v1/threads/{id}/approvals/{approval}": {"post": with_status("204", answer)},
         "/v1/threads/{id}/stop": {"post": stop},

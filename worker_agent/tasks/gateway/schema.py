@@ -14,7 +14,8 @@ from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
 from coordinator.features.tasks.history import LogLine, Step, Unloaded, decode_value
-from coordinator.features.threads.model import ATTACHMENTS_MAX
+from coordinator.features.threads.model import ATTACHMENTS_MAX, View
+from coordinator.features.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 
 WAIT_S_MAX = 45
 """With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
@@ -140,6 +141,15 @@ class ThreadQuery(UserQuery):
     after: int | None = Field(None, ge=0, description="The first events after this position instead.")
     before: int = Field(0, ge=0, description="Only events before this position.")
     limit: int = Field(100, ge=1, le=1_000)
+    view: View = Field("all", description="`visible` leaves out what is superseded, and `history` what is summarized.")
+
+
+class SearchQuery(UserQuery):
+    """A page of a search."""
+
+    q: str = Field(description="Words that a message must all contain, in any order and case.")
+    start: str = Field("", description="The `next` of the previous page.")
+    limit: int = Field(MATCHES_DEFAULT, ge=1, le=MATCHES_MAX)
 
 
 class FollowQuery(UserQuery):
@@ -165,6 +175,9 @@ class PostedFile(BaseModel):
     filename: str = ""
 
 
+_SEEN = "The last position that the caller has shown. If a message was posted after it, the status is 409."
+
+
 class PostedMessage(BaseModel):
     """A user's message."""
 
@@ -176,6 +189,32 @@ class PostedMessage(BaseModel):
     id: str = Field("", description="Names the message, so that posting it again returns the same turn.")
     arguments: dict[str, Any] = Field({}, description="The handler's other arguments.")
     on_busy: Literal["queue", "interrupt"] | None = Field(None, description="What to do if a turn is running.")
+    replaces: int = Field(0, ge=0, description="The position of the user's message that this one is an edit of.")
+    seen: int | None = Field(None, ge=0, description=_SEEN)
+
+
+class Rewind(BaseModel):
+    """Supersedes a message of the user, and all that follows."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    position: int = Field(ge=1, description="The position of the message.")
+    seen: int | None = Field(None, ge=0, description=_SEEN)
+
+
+class Regeneration(Rewind):
+    """Rewinds to a message, and answers it again. Repeating the request returns the same turn."""
+
+    task: str = Field(min_length=1, description="The task that answers it.")
+    arguments: dict[str, Any] = Field({}, description="The handler's other arguments.")
+
+
+class ThreadTitle(BaseModel):
+    """A thread's new title."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    title: str
 
 
 @dataclass(frozen=True)

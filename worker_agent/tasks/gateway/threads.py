@@ -14,7 +14,7 @@ from aiohttp import web
 from pydantic import BaseModel, ValidationError
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadMatch, ThreadRewind
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
@@ -40,6 +40,8 @@ Query = TypeVar("Query", bound=schema.UserQuery)
 
 BODY_BYTES_MAX = 3 * model.ATTACHMENT_BYTES_MAX // 2
 """Attachments grow by a third in base64."""
+ALL_THREADS = "-"
+"""Stands for a thread's id in a search. No thread can have it."""
 PARSED_HERE_BYTES = 64 << 10
 """A larger body is parsed off the loop that serves shards."""
 
@@ -55,7 +57,12 @@ class ThreadRoutes:
         return [
             web.get("/v1/threads", self._list),
             web.get("/v1/threads/{id}", self._read),
+            web.patch("/v1/threads/{id}", self._rename),
             web.delete("/v1/threads/{id}", self._delete),
+            web.get("/v1/threads/{id}/search", self._search),
+            web.post("/v1/threads/{id}/regenerate", self._regenerate),
+            web.post("/v1/threads/{id}/rewind", self._rewind),
+            web.post("/v1/threads/{id}/reset", self._reset),
             web.post("/v1/threads/{id}/messages", self._post),
             web.get("/v1/threads/{id}/events", self._follow, allow_head=False),
             web.post("/v1/threads/{id}/approvals/{approval}", self._answer),
@@ -82,10 +89,49 @@ class ThreadRoutes:
     async def _read(self, request: web.Request) -> web.Response:
         calls, query, _ = await self.authorize(request, "ReadThread", schema.ThreadQuery)
         thread = request.match_info["id"]
-        page = await calls.read(thread, after=query.after, before=query.before, limit=query.limit)
-        events = [event_json(thread, each) for each in page.events]
-        approvals = [event_json(thread, each) for each in page.approvals]
-        return json_response({"thread": _thread_json(page.thread), "events": events, "approvals": approvals})
+        page = await calls.read(thread, after=query.after, before=query.before, limit=query.limit, view=query.view)
+        body = {
+            "thread": _thread_json(page.thread),
+            "events": [event_json(thread, each) for each in page.events],
+            "approvals": [event_json(thread, each) for each in page.approvals],
+            "has_more": page.has_more,
+        }
+        if page.summary.position:
+            body["summary"] = event_json(thread, page.summary)
+        return json_response(body)
+
+    async def _search(self, request: web.Request) -> web.Response:
+        calls, query, _ = await self.authorize(request, "SearchThreads", schema.SearchQuery)
+        thread = "" if request.match_info["id"] == ALL_THREADS else request.match_info["id"]
+        page = await calls.search(query.q, thread=thread, start=query.start, limit=query.limit)
+        return json_response({"matches": list(map(_match_json, page.matches)), "next": page.next})
+
+    async def _rename(self, request: web.Request) -> web.Response:
+        calls, _, _ = await self.authorize(request, "UpdateThread", schema.UserQuery)
+        body = await read_json(request, schema.ThreadTitle)
+        thread = await calls.set_title(request.match_info["id"], body.title)
+        return json_response(_thread_json(thread))
+
+    async def _rewind(self, request: web.Request) -> web.Response:
+        calls, _, _ = await self.authorize(request, "UpdateThread", schema.UserQuery)
+        body = await read_json(request, schema.Rewind)
+        thread = await calls.rewind(request.match_info["id"], model.new_rewind(body.position, body.seen))
+        return json_response(_thread_json(thread))
+
+    async def _reset(self, request: web.Request) -> web.Response:
+        calls, _, _ = await self.authorize(request, "UpdateThread", schema.UserQuery)
+        thread = await calls.rewind(request.match_info["id"], ThreadRewind(is_reset=True))
+        return json_response(_thread_json(thread))
+
+    async def _regenerate(self, request: web.Request) -> web.Response:
+        calls, _, token = await self.authorize(request, "SubmitTasks", schema.UserQuery)
+        body = await read_json(request, schema.Regeneration)
+        rewind = model.new_rewind(body.position, body.seen)
+        options = TaskSubmission(trace_context=trace_context(request))
+        thread = request.match_info["id"]
+        with submitting(request, token, calls.user, body.task):
+            outcome = await calls.regenerate(body.task, thread, rewind, arguments=body.arguments, options=options)
+        return json_response(schema.Posted(outcome.id, outcome.thread_position, outcome.is_duplicate), 202)
 
     async def _delete(self, request: web.Request) -> web.Response:
         calls, _, _ = await self.authorize(request, "DeleteThread", schema.UserQuery)
@@ -99,9 +145,17 @@ class ThreadRoutes:
         options = TaskSubmission(on_busy=parse_on_busy(body.on_busy or ""), trace_context=trace_context(request))
         thread = request.match_info["id"]
         message_id = body.id or request.headers.get("Idempotency-Key", "")
+        rewind = model.new_rewind(body.replaces, body.seen) if body.replaces else None
         with submitting(request, token, calls.user, body.task):
             outcome = await calls.post(
-                body.task, thread, body.text, files, message_id=message_id, arguments=body.arguments, options=options
+                body.task,
+                thread,
+                body.text,
+                files,
+                message_id=message_id,
+                arguments=body.arguments,
+                options=options,
+                rewind=rewind,
             )
         return json_response(schema.Posted(outcome.id, outcome.thread_position, outcome.is_duplicate), 202)
 
@@ -236,5 +290,10 @@ def _thread_json(thread: Thread) -> dict[str, Any]:
         "created_unix_ms": thread.created_unix_ms,
         "updated_unix_ms": thread.updated_unix_ms,
         "length": thread.length,
+        "has_resident": thread.has_resident,
         "turns": turns,
     }
+
+
+def _match_json(match: ThreadMatch) -> dict[str, Any]:
+    return {field.name: getattr(match, field.name) for field in match.DESCRIPTOR.fields}

@@ -27,7 +27,7 @@ from coordinator.features.tasks.client import TaskHandle, TasksClient
 from coordinator.features.tasks.history import Retraction
 from coordinator.features.tasks.model import CAUSE
 from coordinator.features.threads.calls import File
-from coordinator.features.threads.cli.reader import ThreadReader
+from coordinator.features.threads.cli.reader import COMMANDS, ThreadReader
 from coordinator.features.threads.client import ThreadsClient
 from coordinator.features.threads.formatting import event_text
 from coordinator.features.threads.model import check_attachment_sizes
@@ -54,6 +54,9 @@ def chat(
     `messages` gets the conversation so far. If the task, or a child that it awaits, waits for a signal such as an
     approval, you are asked for the value. In a thread, you also see its end, tool calls, and what others add to it.
 
+    A thread also has commands. /new starts the conversation anew, /retry answers your last message again, and
+    /edit TEXT replaces it. /title TEXT names the thread, and /search WORDS looks through it.
+
     Ctrl-C cancels the running turn, and Ctrl-D ends the conversation. Exits with status 1 if a turn has failed.
 
     \b
@@ -74,6 +77,8 @@ def chat(
         with suppress(ImportError):
             importlib.import_module("readline")  # It gives `input` line editing and a history.
         echo("Ctrl-C cancels a turn, and Ctrl-D ends the conversation.", err=True)
+        if reader:
+            echo(f"The commands are {COMMANDS}.", err=True)
     if reader:
         _resume(tasks, reader)
     with suppress(EOFError):
@@ -82,6 +87,8 @@ def chat(
                 continue
             printer, messages = ReplyPrinter(), [*history, {"role": "user", "content": line}]
             try:
+                if reader and reader.run_command(line):
+                    continue
                 if reader:
                     handle, attachments = reader.post(name, line, attachments, arguments), []
                     _TurnFollower(tasks, handle, printer, reader).run()

@@ -13,7 +13,8 @@ from coordinator.common.console.session import Group, Session, now_unix_ms, pass
 from coordinator.common.console.table import Column, table
 from coordinator.features.tasks.waits import parse_value
 from coordinator.features.threads.client import ThreadsClient
-from coordinator.features.threads.formatting import activity, event_text
+from coordinator.features.threads.formatting import activity, event_text, match_text
+from coordinator.features.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 
 _user_option = click.option("--user", required=True, help="The user that the threads belong to.")
 
@@ -50,9 +51,12 @@ def list_threads(session: Session, user: str, start: str) -> None:
 @click.option("--after", type=click.IntRange(0), metavar="POSITION", help="The first events after this one.")
 @click.option("--before", type=click.IntRange(0), default=0, metavar="POSITION", help="Only events before this one.")
 @click.option("--limit", type=click.IntRange(1), default=100, show_default=True, help="The most events of a page.")
+@click.option("--all", "shows_all", is_flag=True, help="Also the events that a rewind or a reset has superseded.")
 @click.option("-f", "--follow", is_flag=True, help="Go on with the later events until Ctrl-C.")
 @pass_session
-def show(session: Session, thread: str, user: str, after: int | None, before: int, limit: int, follow: bool) -> None:
+def show(
+    session: Session, thread: str, user: str, after: int | None, before: int, limit: int, shows_all: bool, follow: bool
+) -> None:
     """Show the last events of a thread with their positions, and its open approvals.
 
     With --follow, `-o json` prints one event per line, and drafts too.
@@ -62,7 +66,9 @@ def show(session: Session, thread: str, user: str, after: int | None, before: in
       clusterctl threads show main --user ann --after 120 --follow
     """
     client = session.client(ThreadsClient)
-    page = client.read(thread, user=user, after=after, before=before, limit=limit)
+    page = client.read(
+        thread, user=user, after=after, before=before, limit=limit, view="all" if shows_all else "visible"
+    )
     if not follow:
         approvals = (event_text(each, f"open {each.id} ") for each in page.approvals)
         session.show(page, lambda: join_lines(*map(_numbered, page.events), *approvals))
@@ -73,7 +79,83 @@ def show(session: Session, thread: str, user: str, after: int | None, before: in
 
 
 def _numbered(event: ThreadEvent) -> str:
-    return event_text(event, f"{event.position or '':>4}  ")
+    mark = "superseded " if event.superseded_by else ""
+    return event_text(event, f"{event.position or '':>4}  {mark}")
+
+
+@threads.command()
+@click.argument("query")
+@_user_option
+@click.option("--thread", default="", help="Search only this thread.")
+@click.option("--start", default="", help="Continue a search that was cut.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MATCHES_MAX),
+    default=MATCHES_DEFAULT,
+    show_default=True,
+    help="The most messages.",
+)
+@pass_session
+def search(session: Session, query: str, user: str, thread: str, start: str, limit: int) -> None:
+    """Find the messages that contain all words of a query, with their threads and positions.
+
+    \b
+    Example:
+      clusterctl threads search "passport number" --user ann
+    """
+    page = session.client(ThreadsClient).search(query, user=user, thread=thread, start=start, limit=limit)
+    session.show(page, lambda: join_lines(*map(match_text, page.matches)) if page.matches else "no messages")
+    if page.next:
+        session.say(f"there may be more; add --start {page.next}")
+
+
+@threads.command()
+@click.argument("thread")
+@click.argument("title")
+@_user_option
+@pass_session
+def rename(session: Session, thread: str, title: str, user: str) -> None:
+    """Change the title of a thread.
+
+    \b
+    Example:
+      clusterctl threads rename main "Trip to Oslo" --user ann
+    """
+    changed = session.client(ThreadsClient).set_title(thread, title, user=user)
+    session.show(changed, lambda: f"renamed thread {thread}")
+
+
+@threads.command()
+@click.argument("thread")
+@click.argument("position", type=click.IntRange(1))
+@_user_option
+@pass_session
+def rewind(session: Session, thread: str, position: int, user: str) -> None:
+    """Supersede the user's message at a position and all that follows, and cancel the turns there.
+
+    The model no longer gets them. Nothing is deleted, and what tools have done is not undone.
+
+    \b
+    Example:
+      clusterctl threads rewind main 121 --user ann
+    """
+    changed = session.client(ThreadsClient).rewind(thread, position, user=user)
+    session.show(changed, lambda: f"rewound thread {thread} to before position {position}")
+
+
+@threads.command()
+@click.argument("thread")
+@_user_option
+@pass_session
+def reset(session: Session, thread: str, user: str) -> None:
+    """Start a conversation anew, and cancel its turns. A search still finds the earlier messages.
+
+    \b
+    Example:
+      clusterctl threads reset main --user ann
+    """
+    changed = session.client(ThreadsClient).reset(thread, user=user)
+    session.show(changed, lambda: f"reset thread {thread}")
 
 
 @threads.command()

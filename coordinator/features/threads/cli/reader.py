@@ -10,18 +10,19 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.api.conversion import to_proto
-from coordinator.api.records import ThreadEvent
+from coordinator.api.records import Thread, ThreadEvent
 from coordinator.common.console.output import echo
-from coordinator.common.model.errors import CoordinatorError, Refused
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Refused
 from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.client import ThreadsClient
 from coordinator.features.threads.drafts import Drafts
-from coordinator.features.threads.formatting import event_text
+from coordinator.features.threads.formatting import event_text, match_text
 
 RECENT_EVENTS = 12
 IDLE_POLL_S = 1.0
+COMMANDS = "/new, /retry, /edit TEXT, /title TEXT and /search WORDS"
 
 
 class ThreadReader:
@@ -35,7 +36,7 @@ class ThreadReader:
     def show_end(self) -> None:
         """Show the last events, if the thread exists."""
         with suppress(Refused):
-            for event in self._client.read(self._thread, user=self._user, limit=RECENT_EVENTS).events:
+            for event in self._client.read(self._thread, user=self._user, limit=RECENT_EVENTS, view="visible").events:
                 self._position = event.position
                 if event.state != "succeeded":
                     echo(event_text(event), err=True)
@@ -46,14 +47,52 @@ class ThreadReader:
             return self._client.read(self._thread, user=self._user, limit=1).approvals
         return ()
 
-    def post(self, task: str, text: str, files: Sequence[File], arguments: dict[str, Any]) -> TaskHandle:
-        """Post a message, and return its turn."""
-        turn: TaskHandle = self._client.post(
-            task, text, user=self._user, thread=self._thread, attachments=files, arguments=arguments
-        )
+    def run_command(self, line: str) -> bool:
+        """Run a line if it is one of the commands that start no turn, and return whether it was."""
+        command, _, text = line.partition(" ")
+        if command == "/title":
+            self._client.set_title(self._thread, text, user=self._user)
+        elif command == "/search":
+            page = self._client.search(text, user=self._user, thread=self._thread)
+            echo("\n".join(map(match_text, page.matches)) or "no messages", err=True)
+        elif line == "/new":
+            if self._describe().has_resident:  # The program keeps its own history, and may know this command.
+                return False
+            self._position = self._client.reset(self._thread, user=self._user).length
+            echo("the conversation starts anew", err=True)
+        else:
+            return False
+        return True
+
+    def post(self, task: str, line: str, files: Sequence[File], arguments: dict[str, Any]) -> TaskHandle:
+        """Post a message, or else `/retry` or `/edit` the last one. Return the turn."""
+        options: dict[str, Any] = {"user": self._user, "thread": self._thread, "arguments": arguments}
+        command, _, text = line.partition(" ")
+        turn: TaskHandle
+        if line == "/retry":
+            turn = self._client.regenerate(task, self._last_message(), seen=self._position, **options)
+        elif command == "/edit":
+            turn = self._client.post(task, text, replaces=self._last_message(), seen=self._position, **options)
+        else:
+            turn = self._client.post(task, line, attachments=files, **options)
         # The thread starts again if it has been deleted.
         self._position = min(self._position, turn.get(load=False).thread_position - 1)
         return turn
+
+    def _describe(self) -> Thread:
+        return self._client.read(self._thread, user=self._user, limit=1).thread
+
+    def _last_message(self) -> int:
+        """Return the position of the user's last visible message."""
+        before = 0
+        while True:
+            page = self._client.read(self._thread, user=self._user, before=before, view="visible")
+            positions = [each.position for each in page.events if each.type == "user"]
+            if positions:
+                return positions[-1]
+            if not page.has_more:
+                raise InvalidRequest("this conversation has no message of yours yet; write one")
+            before = page.events[0].position
 
     def until_end(self, turn: str) -> Iterator[ThreadEvent]:
         """Yield the events that have not been shown, up to the end of a turn."""

@@ -17,6 +17,7 @@ from tests.support.samples import block
 from tests.support.servers.llm import Provider
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Sent, TwilioApi
 from tests.support.webhooks import SECRET, standard_request, twilio_request
+from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON, NO_OPEN_QUESTION
 from worker_agent.testing import AppTester
 from worker_agent.webhooks import Reply
 
@@ -136,10 +137,29 @@ async def test_an_answer_applies_only_to_its_own_approval(world: World) -> None:
     await world.update(world.bot.press(OTHER, car.buttons[0], chat={"id": -5, "type": "group"}))
     for sender, data in ((CHAT, tea.buttons[0]), (OTHER, car.buttons[0])):
         await world.update(world.bot.press(sender, data))
-        assert world.texts(sender) == ["No open question has that code."]
-    assert await world.ask(CHAT, "yes") == [said("echo: yes")]
+        assert world.texts(sender) == [NO_OPEN_QUESTION]
+    assert await world.ask(CHAT, "yes") == [said(ANSWER_NEEDS_BUTTON)]
     await world.update(world.bot.press(CHAT, car.buttons[1]))
     assert world.texts(CHAT) == ["True from user False from user"]
+
+
+async def test_a_message_withdraws_a_question(world: World) -> None:
+    """The old button then does nothing, and "yes" is an ordinary message again."""
+    (tea,) = await world.ask(CHAT, "ask tea")
+    assert await world.ask(CHAT, "coffee, please") == [said("echo: coffee, please")]
+    await world.update(world.bot.press(CHAT, tea.buttons[0]))
+    assert world.texts(CHAT) == [NO_OPEN_QUESTION]
+    assert await world.ask(CHAT, "yes") == [said("echo: yes")]
+
+
+async def test_new_starts_the_conversation_anew(world: World) -> None:
+    """The command is no turn, and nothing is deleted."""
+    await world.ask(CHAT, "one")
+    assert await world.ask(CHAT, "/new") == [said("This is a new conversation.")]
+    await world.ask(CHAT, "two")
+    visible = world.tester.transcript("telegram", user="ann", view="visible")
+    assert [each.text for each in visible if each.type == "user"] == ["two"]
+    assert world.events("ann", "user") == ["one", "two"]
 
 
 async def test_an_approval_by_text_and_a_wait_for_staff(world: World) -> None:
@@ -149,7 +169,7 @@ async def test_an_approval_by_text_and_a_wait_for_staff(world: World) -> None:
     assert question == f"Buy tea?\n\nReply YES {code} or NO"
     assert await world.sms(f"Yes {code}") == "True from user"
     turn = await world.sms("staff")
-    assert await world.sms(f"yes {code}") == "No open question has that code."
+    assert await world.sms(f"yes {code}") == NO_OPEN_QUESTION
     assert (world.tester.waits_for(turn), world.events("ann", "approval", "sms")) == (["ok"], ["Buy tea?"])
 
 

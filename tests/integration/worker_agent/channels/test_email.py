@@ -17,6 +17,7 @@ from tests.support.cluster import unique_name
 from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign
 from tests.support.servers.mail import PASSWORD, MailServers, running_mail_servers
 from tests.support.waiting import wait_until
+from worker_agent.channels.inbound import ANSWER_NEEDS_CODE, NO_OPEN_QUESTION
 from worker_agent.channels.mailbox import Mail
 
 pytestmark = pytest.mark.full
@@ -100,9 +101,9 @@ def test_a_conversation_with_files_and_an_approval(world: World) -> None:
         sign(compose(ann, f"{answer}\nI am away.", Auto_Submitted="auto-replied")),
         *(sign(compose(ann, each)) for each in (f"yes{quoted}", f"YES {'1' * 20}", answer + quoted)),
     )
-    assert {world.text(ann) for _ in range(3)} == {"echo: yes", "No open question has that code.", "bought: True"}
+    assert {world.text(ann) for _ in range(3)} == {ANSWER_NEEDS_CODE, NO_OPEN_QUESTION, "bought: True"}
     world.deliver(sign(compose(ann, answer)))
-    assert world.text(ann) == "No open question has that code."
+    assert world.text(ann) == NO_OPEN_QUESTION
 
 
 def test_only_the_users_own_new_mail_speaks(world: World) -> None:

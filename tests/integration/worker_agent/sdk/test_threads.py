@@ -14,7 +14,6 @@ from coordinator.client import File
 from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull, Refused, TooManySignals
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.features.threads.drafts import Addition, Drafts
-from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from tests.support.apps import threads
 from tests.support.servers.llm import Provider, events
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model
@@ -58,17 +57,12 @@ async def test_each_thread_has_its_own_history(tester: AppTester) -> None:
 
 
 async def test_tool_calls_and_approvals_are_stored_once(tester: AppTester, model: ScriptedModel) -> None:
-    """The turn is replayed after its wait. A turn that runs meanwhile sees the open call with an unknown outcome."""
+    """The turn is replayed after its wait."""
     prompt = script("job", [call("read", place="job/1")], [call("send", place="job/2")], "all done")
     turn = await say(tester, "agent", prompt)
-    await say(tester, "chat", "still there?")
-    assert [each["content"] for each in model.requests[-1]["messages"][1:]] == [
-        *("", "done", "", OUTCOME_UNKNOWN, "still there?")
-    ]
     await tester.signal(turn, "send", sender="user")
     assert shown(tester)[1:] == [
         *("assistant", "tool done", "assistant", "approval Send job/2?"),
-        *("user still there?", "assistant 2: still there?", "end succeeded"),
         *("answer true", "tool done", "assistant all done", "end succeeded"),
     ]
     approval, answer = (each for each in tester.transcript("a", user="ann") if each.signal)
@@ -76,7 +70,16 @@ async def test_tool_calls_and_approvals_are_stored_once(tester: AppTester, model
 
     await say(tester, "chat", "thanks")
     roles = [each["role"] for each in model.requests[-1]["messages"]]
-    assert roles == ["user", *("assistant", "tool") * 2, "assistant", "user", "assistant", "user"]
+    assert roles == ["user", *("assistant", "tool") * 2, "assistant", "user"]
+
+
+async def test_the_model_learns_that_a_withdrawn_call_did_not_run(tester: AppTester, model: ScriptedModel) -> None:
+    await say(tester, "agent", script("job", [call("send", place="job/500")], "sent"))
+    await say(tester, "chat", "make it 50")
+    result, message = model.requests[-1]["messages"][-2:]
+    assert (result["role"], message["content"]) == ("tool", "make it 50")
+    assert "Send job/500?" in result["content"]
+    assert result["content"].endswith("not approved and did not run.")
 
 
 async def test_reasoning_is_kept_and_other_calls_are_private(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -99,6 +99,38 @@ def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     assert not chats.cluster.client().blobs.list(user.name)
 
 
+def test_a_user_edits_regenerates_renames_searches_and_resets(chats: Chats) -> None:
+    """A stale tab is refused, and another user reaches none of it."""
+    user, other = chats.user(tasks=["echo"]), chats.user()
+    finish(user, post(user, "echo", "my salary is 90k", id="m1"))
+    finish(user, post(user, "echo", "hello"))
+    edit = {"task": "echo", "text": "my rent is 1k", "id": "m1", "replaces": 1}
+    assert user.request("POST", "/v1/threads/a/messages", json=edit | {"seen": 3}).status_code == 409
+    edited = user.request("POST", "/v1/threads/a/messages", json=edit | {"seen": 6}).json()
+    finish(user, edited)
+    again = {"task": "echo", "position": edited["position"]}
+    regenerated = user.request("POST", "/v1/threads/a/regenerate", json=again).json()
+    assert finish(user, regenerated)["result"] == "MY RENT IS 1K"
+    assert user.request("POST", "/v1/threads/a/regenerate", json=again).json() == regenerated | {"is_duplicate": True}
+    events = user.request("GET", "/v1/threads/a?view=visible").json()["events"]
+    assert [each["type"] for each in events] == ["rewind", "rewind", "user", "assistant", "end"]
+
+    changes = [
+        ("PATCH", "/v1/threads/a", {"title": "Money"}),
+        ("POST", "/v1/threads/a/reset", None),
+    ]
+    for method, path, body in changes:
+        assert other.request(method, path, json=body).status_code == 404
+        assert other.request(method, f"{path}?user={user.name}", json=body).status_code == 403
+        assert user.request(method, path, "w2", json=body).json()["title"] == "Money"
+    assert user.request("POST", "/v1/threads/a/rewind", json={"position": regenerated["position"]}).status_code == 409
+    for worker_id in "w1", "w2":
+        matches = user.request("GET", "/v1/threads/-/search?q=my+is", worker_id).json()["matches"]
+        assert [each["excerpt"] for each in matches] == ["MY RENT IS 1K", "my rent is 1k"]
+    assert other.request("GET", "/v1/threads/a/search?q=my").json() == {"matches": [], "next": ""}
+    assert other.request("GET", f"/v1/threads/a/search?q=my&user={user.name}").status_code == 403
+
+
 def test_threads_run_side_by_side_and_stop_keeps_the_text(chats: Chats) -> None:
     user, threads = chats.user(), chats.cluster.client().threads
     chats.model.hold(f"{user.name}/model/0")
@@ -133,7 +165,7 @@ def ctl(user: User, *arguments: str | Path, typed: str = "", status: int = 0) ->
 
 @pytest.mark.full
 def test_a_script_uses_chat_and_the_threads_commands(chats: Chats, tmp_path: Path) -> None:
-    """Only new replies go to standard output, and a message is never taken for the answer to an older approval."""
+    """Only new replies go to standard output, and a script is not asked for the answer to an older approval."""
     user = chats.user()
     (note := tmp_path / "note.txt").write_text("milk")
     replies, _ = ctl(user, "chat", "chat", "--attach", note, typed="see\nand\x1b[2J\n")
@@ -144,8 +176,7 @@ def test_a_script_uses_chat_and_the_threads_commands(chats: Chats, tmp_path: Pat
     for text in "user: [attached note.txt", "assistant: [call send {", "approval: Send ", "tool: done", "keeps waiting":
         assert text in notes
     (approval,) = json.loads(ctl(user, "threads", "show", "main", "-o", "json")[0])["approvals"]
-    replies, notes = ctl(user, "chat", "echo", typed="yes\n")
-    assert (replies, f"open {approval['id']} approval: Send" in notes) == ("YES\n", True)
+    assert f"open {approval['id']} approval: Send" in ctl(user, "chat", "echo")[1]
     assert "needs an answer" in ctl(user, "threads", "list")[0]
     ctl(user, "threads", "answer", "main", approval["id"], "false")
     wait_until(lambda: "tool: denied" in ctl(user, "threads", "show", "main")[0], "the turn goes on")
@@ -164,6 +195,21 @@ def test_a_script_uses_chat_and_the_threads_commands(chats: Chats, tmp_path: Pat
     assert "not found" in ctl(user, "threads", "delete", "b", status=1)[1]
     assert [each["id"] for each in json.loads(ctl(user, "threads", "list", "-o", "json")[0])["threads"]] == ["main"]
     assert "cannot be a turn" in ctl(user, "chat", "heartbeat", "--thread", "b", status=1)[1]
+
+
+@pytest.mark.full
+def test_the_terminal_edits_searches_and_resets(chats: Chats) -> None:
+    user = chats.user()
+    replies, notes = ctl(user, "chat", "echo", typed="tee\n/edit tea\n/retry\n/title Drinks\n/new\n/search te\nmilk\n")
+    assert replies == "TEE\nTEA\nTEA\nMILK\n"
+    assert "main 10 assistant: TEA\nmain 9 user: tea\n" in notes
+    assert ctl(user, "threads", "search", "tee")[0] == "no messages\n"
+    ctl(user, "threads", "rewind", "main", "13")
+    assert "milk" not in ctl(user, "threads", "show", "main")[0]
+    assert "13  superseded user: milk" in ctl(user, "threads", "show", "main", "--all")[0]
+    ctl(user, "threads", "reset", "main")
+    ctl(user, "threads", "rename", "main", "Food")
+    assert "Food" in ctl(user, "threads", "list")[0]
 
 
 @pytest.mark.full
@@ -210,6 +256,8 @@ def test_a_token_that_lists_tasks_reaches_only_their_threads(chats: Chats) -> No
     assert "not found" in next(follow(user, "other"))["message"]
     assert user.request("POST", "/v1/threads/other/messages", json={"task": "chat", "text": "hi"}).status_code == 404
     assert user.request("DELETE", "/v1/threads/other").status_code == 404
+    assert user.request("POST", "/v1/threads/other/reset").status_code == 404
+    assert user.request("GET", "/v1/threads/-/search?q=private").json()["matches"] == []
 
 
 def test_a_user_cannot_approve_their_own_request(chats: Chats) -> None:
@@ -276,7 +324,8 @@ def test_threads_are_exported_and_erased_with_their_user(chats: Chats, tmp_path:
     user, copy, client = chats.user(), chats.user(), chats.cluster.client()
     files = [File(b"content", "text/plain")]
     client.threads.post("chat", "one", user=user.name, thread="a", attachments=files).result(WAIT_S)
-    assert client.users.export(user.name, tmp_path / "ann.gz").thread_events == 3
+    client.threads.regenerate("chat", 1, user=user.name, thread="a").result(WAIT_S)
+    assert client.users.export(user.name, tmp_path / "ann.gz").thread_events == 7
     client.users.import_(copy.name, tmp_path / "ann.gz")
     assert copy.events("a") == user.events("a")
     client.users.erase(user.name)

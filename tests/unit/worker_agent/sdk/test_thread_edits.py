@@ -1,0 +1,77 @@
+"""What a handler does with rewinds, titles and search, and what a later message does to its approval."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from coordinator.common.model.errors import TaskCancelled, TaskFinished
+from worker_agent import App, Context
+from worker_agent.testing import AppTester
+
+app = App()
+
+
+@app.task(serial="thread")
+async def chat(ctx: Context, message: str) -> str:
+    assert ctx.thread
+    command, _, text = message.partition(" ")
+    if command == "pay":
+        answer = await ctx.wait_for("ok", senders="user", prompt=message, outlasts_messages=text == "later")
+        return f"paid {text}" if answer else "not paid"
+    if command == "forget":
+        await ctx.thread.reset()
+        await ctx.thread.set_title(text)
+    return "ok"
+
+
+@app.task
+async def find(ctx: Context, query: str) -> list[str]:
+    found = await ctx.threads.search(query, limit=3)
+    return [f"{each.title}: {each.excerpt}" for each in found.matches]
+
+
+@pytest.fixture
+async def tester() -> AsyncIterator[AppTester]:
+    async with AppTester(app) as running:
+        yield running
+
+
+async def post(tester: AppTester, text: str, replaces: int = 0) -> str:
+    return await tester.post(chat, text, user="ann", thread="a", replaces=replaces)
+
+
+def messages(tester: AppTester) -> list[str]:
+    return [each.text for each in tester.transcript("a", user="ann", view="visible") if each.type == "user"]
+
+
+async def test_only_the_corrected_payment_can_be_approved(tester: AppTester) -> None:
+    lasting = await post(tester, "pay later")
+    first = await post(tester, "pay 500")
+    second = await post(tester, "pay 50")
+    with pytest.raises(TaskFinished):
+        await tester.signal(first, "ok", sender="user")
+    with pytest.raises(TaskCancelled):
+        await tester.result(first)
+    for turn, reply in (second, "paid 50"), (lasting, "paid later"):
+        await tester.signal(turn, "ok", sender="user")
+        assert await tester.result(turn) == reply
+
+
+async def test_a_test_edits_regenerates_and_resets(tester: AppTester) -> None:
+    await post(tester, "one")
+    await post(tester, "1", replaces=1)
+    await tester.regenerate(chat, 5, user="ann", thread="a")
+    assert messages(tester) == ["1"]
+    await tester.reset("a", user="ann")
+    assert messages(tester) == []
+
+
+async def test_a_handler_resets_names_and_searches(tester: AppTester) -> None:
+    """The search goes on through a page without matches."""
+    await post(tester, "my passport is blue")
+    await post(tester, "x" * 300_000)
+    await post(tester, "forget Travel")
+    assert messages(tester) == ["forget Travel"]
+    assert await tester.run(find, {"query": "Passport"}, user="ann") == ["Travel: my passport is blue"]

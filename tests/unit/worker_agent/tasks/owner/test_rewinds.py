@@ -1,0 +1,370 @@
+"""Rewinds, summaries, withdrawn approvals and search, in the owner. tests/sim/test_thread_faults.py adds faults."""
+
+from __future__ import annotations
+
+from copy import copy
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import TaskSignal
+from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
+from coordinator.common.model.keys import THREAD_PREFIX
+from coordinator.common.model.scope import Scope
+from coordinator.features.threads.spans import span_of_turns
+from tests.support.drivers.owner import Attempt, Fleet
+from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
+from worker_agent.tasks.owner.threads.summaries import RETRY_S_MIN
+
+PAY = {"id": "c1", "name": "pay", "arguments": "{}"}
+
+
+class Chat:
+    """Ann's threads. "work" answers side by side, "chat" in order, and "second" summarizes."""
+
+    def __init__(self) -> None:
+        self.fleet = Fleet()
+        self.fleet.state_settings = StateSettings()
+        self.fleet.catalog = copy(self.fleet.catalog)
+        self.fleet.catalog.tasks["second"].traits.summarizes_threads = True
+        self.fleet.failover()
+        self.fleet.attach(slots=4)
+
+    @property
+    def owner(self) -> Owner:
+        return self.fleet.worker.owner
+
+    def post(self, text: str, name: str = "work", thread: str = "a", **fields: Any) -> str:
+        return self.fleet.submit(name, user="ann", thread=thread, message={"text": text}, **fields)
+
+    def start(self, text: str, **fields: Any) -> Attempt:
+        self.post(text, **fields)
+        return self.fleet.assigned[-1]
+
+    def talk(self, *texts: str, **fields: Any) -> None:
+        """Each turn has three events."""
+        for text in texts:
+            self.start(text, **fields).finish(result=f'"re {text}"')
+
+    def reset(self, event_id: str = "") -> None:
+        home = self.owner.home("ann")
+        self.owner.rewinds.request(
+            home, self.owner.threads.get(home, "a", Scope()), ThreadRewind(is_reset=True), event_id
+        )
+        self.fleet.settle()
+
+    def read(self, view: str = "visible", limit: int = 1000, **fields: Any) -> ThreadPage:
+        wanted = ThreadRange(thread="a", view=view, limit=limit, **fields)
+        return self.owner.threads.read(self.owner.home("ann"), wanted, Scope())
+
+    def texts(self, view: str = "visible", **fields: Any) -> list[str]:
+        page = self.read(view, **fields)
+        shown = [each for each in (page.summary, *page.events) if each.type in ("user", "assistant", "summary")]
+        return [each.text for each in shown if each.text]
+
+    def ask_for_summary(self, text: str) -> list[Attempt]:
+        """Run a turn that finds its history too long, and return the summary tasks that run afterwards."""
+        turn = self.start(text)
+        send(turn, type="long_history", value='{"tokens": 9}')
+        turn.finish(result=f'"re {text}"')
+        return [each for each in self.fleet.assigned if each.assignment.name == "second"]
+
+    def summarize(self, task: Attempt, history: ThreadPage, text: str, *turns: int) -> None:
+        covers = span_of_turns(history.events, turns, history.summary.covers)
+        fields = {"previous_summary": history.thread.last_summary, "position": history.thread.length}
+        task.write(
+            thread_changes=[{"thread": "a", "event": {"type": "summary", "text": text, "covers": covers, **fields}}]
+        )
+        task.finish()
+
+    def answer(self, turn: Attempt, approval_id: str) -> None:
+        signal = TaskSignal(id="0" * 24, name="ok", value="true", answers=approval_id)
+        self.fleet.on_task(Owner.signal, turn.task_id, signal)
+
+    def search(self, query: str, bytes_max: int = BYTES_OFF_LOOP, **fields: Any) -> list[str]:
+        search = ThreadSearch(query=query, **fields)
+        found: list[str] = []
+        while True:
+            page = search_threads(
+                self.owner.shard.reader(), user="ann", search=search, scope=Scope(), bytes_max=bytes_max
+            )
+            found += [each.excerpt for each in page.matches]
+            search.start = page.next
+            if not page.next:
+                return found
+
+
+@pytest.fixture
+def chat() -> Chat:
+    return Chat()
+
+
+def send(turn: Attempt, **event: Any) -> None:
+    turn.write(steps=[b""], thread_changes=[{"event": event}])
+
+
+def ask(turn: Attempt, **fields: Any) -> None:
+    events = [{"type": "question", "signal": "ok"}, {"type": "approval", "signal": "ok", "text": "Pay?", **fields}]
+    turn.write(steps=[b""], thread_changes=[{"event": each} for each in events])
+
+
+# Rewinds
+
+
+def test_an_edit_supersedes_the_later_turns_and_deletes_nothing(chat: Chat) -> None:
+    """A repeated request rewinds once, and a read as of an earlier length still gives what it gave."""
+    chat.talk("one", "two", "three")
+    chat.talk("2", rewind={"position": 4}, idempotency_key="edit")
+    chat.post("2", rewind={"position": 4}, idempotency_key="edit")
+    assert chat.texts() == ["one", "re one", "2", "re 2"]
+    assert [each.superseded_by for each in chat.read("all").events] == [0] * 3 + [10] * 6 + [0] * 4
+    assert chat.texts(as_of=9) == ["one", "re one", "two", "re two", "three", "re three"]
+
+
+def test_pages_of_the_visible_transcript_skip_what_is_superseded(chat: Chat) -> None:
+    chat.talk("one", "two", "three")
+    chat.talk("3", rewind={"position": 7})
+    chat.talk("2", rewind={"position": 4})
+    last = chat.read(limit=4)
+    first = chat.read(limit=3, before=last.events[0].position)
+    assert [each.position for each in (*first.events, *last.events)] == [1, 2, 3, 14, 15, 16, 17]
+    assert (first.has_more, last.has_more) == (False, True)
+    assert [each.position for each in chat.read(after=2, limit=2).events] == [3, 14]
+
+
+def test_a_rewind_keeps_the_later_events_of_an_earlier_turn(chat: Chat) -> None:
+    """And what a cancelled turn still writes is superseded, although it follows the rewind."""
+    first = chat.start("one")
+    second = chat.start("two")
+    first.finish(result='"re one"')
+    chat.talk("2", rewind={"position": 2})
+    assert second.news.is_cancelled
+    second.write(outputs=[{"kind": "output", "value": '"re two"'}])
+    second.finish("CANCELLED")
+    assert chat.texts() == ["one", "re one", "2", "re 2"]
+    assert chat.search("re two") == []
+
+
+def test_a_rewind_to_a_taken_message_supersedes_the_reply_to_it(chat: Chat) -> None:
+    taker = chat.start("one", name="chat")
+    taken_id = chat.post("two", name="chat")
+    taker.ask(take={"room": 1})
+    taker.finish(result='"re both"', write={"changes": {"taken": [taken_id]}})
+    chat.talk("2", rewind={"position": 2})
+    assert chat.texts() == ["one", "2", "re 2"]
+
+
+def test_a_refused_edit_changes_nothing(chat: Chat) -> None:
+    """A stale tab has not seen the second message, and another names one that is superseded or no message."""
+    chat.talk("one", "two")
+    with pytest.raises(Refused, match="has changed since position 3"):
+        chat.post("1", rewind={"position": 1, "seen": 3})
+    with pytest.raises(InvalidRequest, match="no message of the user at position 2"):
+        chat.post("1", rewind={"position": 2})
+    chat.talk("2", rewind={"position": 4, "seen": 4})
+    with pytest.raises(Refused, match="is superseded"):
+        chat.post("II", rewind={"position": 4})
+    assert chat.texts() == ["one", "re one", "2", "re 2"]
+
+
+def test_a_rewind_names_the_tools_that_ran(chat: Chat) -> None:
+    turn = chat.start("book and pay")
+    send(turn, type="assistant", tool_calls=[{"id": "c0", "name": "book", "arguments": '"secret"'}, PAY])
+    ask(turn, tool_calls=[PAY])
+    chat.talk("never mind", rewind={"position": 1})
+    rewind = chat.read().events[0]
+    assert (rewind.type, rewind.tool_names, chat.read().approvals) == ("rewind", ["book"], [])
+
+
+def test_a_title_follows_an_edit_unless_it_was_chosen(chat: Chat) -> None:
+    chat.talk("my salary is 90k")
+    chat.talk("hello", rewind={"position": 1})
+    assert chat.read().thread.title == "hello"
+    turn = chat.start("name it")
+    turn.write(thread_changes=[{"thread": "a", "event": {"type": "title", "text": " A\ntrip "}}])
+    chat.talk("hi", rewind={"position": 5})
+    assert chat.read().thread.title == "A trip"
+
+
+def test_a_repeated_reset_applies_once(chat: Chat) -> None:
+    chat.talk("one")
+    chat.reset("r1")
+    chat.talk("two")
+    chat.reset("r1")
+    assert chat.texts() == ["two", "re two"]
+
+
+def test_a_turn_that_resets_its_thread_keeps_itself_and_later_messages(chat: Chat) -> None:
+    chat.talk("one")
+    turn = chat.start("new topic", name="chat")
+    chat.post("two", name="chat")
+    turn.write(thread_changes=[{"thread": "a", "event": {"type": "reset"}}])
+    turn.finish(result='"done"')
+    assert chat.texts() == ["new topic", "two", "done"]
+    chat.talk("2", rewind={"position": 5})
+    assert chat.texts() == ["new topic", "done", "2", "re 2"]
+
+
+def test_deleting_a_rewound_thread_leaves_no_rows(chat: Chat) -> None:
+    chat.talk("one")
+    chat.talk("1", rewind={"position": 1})
+    chat.reset()
+    (summary,) = chat.ask_for_summary("two")
+    chat.owner.thread_deletion.start(chat.owner.home("ann"), "a")
+    chat.fleet.wait(1)
+    assert chat.owner.home("ann").keys(THREAD_PREFIX) == []
+    assert summary.news.is_cancelled
+
+
+# Summaries
+
+
+def test_a_history_is_the_latest_summary_and_what_it_does_not_cover(chat: Chat) -> None:
+    """An unfinished turn stays outside it. A rewind into a summary goes back to the one before."""
+    waiting = chat.start("one")
+    chat.talk("two")
+    (task,) = chat.ask_for_summary("three")
+    assert task.assignment.arguments == '{"tokens": 9, "thread": "a"}'
+    chat.summarize(task, chat.read("history"), "S1", 2)
+    waiting.finish(result='"re one"')
+    assert chat.texts("history") == ["S1", "one", "three", "re three", "re one"]
+
+    (task,) = chat.ask_for_summary("four")
+    chat.summarize(task, chat.read("history"), "S2", 1, 5, 11)
+    assert chat.texts("history") == ["S2"]
+    chat.talk("4", rewind={"position": 11})
+    assert chat.texts("history") == ["S1", "one", "three", "re three", "re one", "4", "re 4"]
+    chat.reset()
+    assert chat.texts("history") == []
+
+
+@pytest.mark.parametrize(("position", "expected"), [(1, ["x", "re x"]), (4, ["S", "x", "re x"])])
+def test_a_summary_is_dropped_if_a_rewind_reaches_into_it(chat: Chat, position: int, expected: list[str]) -> None:
+    chat.talk("one")
+    (task,) = chat.ask_for_summary("two")
+    history = chat.read("history")
+    chat.talk("x", rewind={"position": position})
+    chat.summarize(task, history, "S", 1)
+    assert chat.texts("history") == expected
+
+
+def test_a_summary_of_a_deleted_thread_does_not_reach_its_successor(chat: Chat) -> None:
+    (task,) = chat.ask_for_summary("secret")
+    history = chat.read("history")
+    chat.owner.thread_deletion.start(chat.owner.home("ann"), "a")
+    chat.fleet.wait(1)
+    chat.talk("one")
+    chat.summarize(task, history, "the secret", 1)
+    assert chat.texts("all") == ["one", "re one"]
+
+
+def test_a_thread_has_one_summary_task_and_backs_off_after_a_failure(chat: Chat) -> None:
+    (task,) = chat.ask_for_summary("one")
+    chat.fleet.failover()
+    assert chat.ask_for_summary("two") == [task]
+    for delay_s in RETRY_S_MIN, 2 * RETRY_S_MIN:
+        task.finish("REJECTED")
+        chat.fleet.wait(delay_s - 1)
+        assert chat.ask_for_summary("too soon") == []
+        chat.fleet.wait(1)
+        (task,) = chat.ask_for_summary("again")
+
+
+def test_a_history_read_does_not_grow_with_the_thread(chat: Chat, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither summarized nor superseded events are read."""
+    chat.talk(*map(str, range(40)))
+    (task,) = chat.ask_for_summary("last")
+    chat.summarize(task, chat.read("history"), "S", *range(1, 61, 3))
+    chat.talk("x", rewind={"position": 61})
+    home = chat.owner.home("ann")
+    keys: list[str] = []
+    get = home.get
+    monkeypatch.setattr(home, "get", lambda key: keys.append(key) or get(key))  # type: ignore[func-returns-value]
+    assert chat.texts("history") == ["S", "x", "re x"]
+    assert len(keys) < 10
+
+
+# Approvals
+
+
+@pytest.mark.parametrize("first", ["approval", "message"])
+def test_a_later_message_withdraws_an_approval(chat: Chat, first: str) -> None:
+    """The turn has not stopped yet when the late answers arrive."""
+    turn = chat.start("pay 500", name="chat")
+    if first == "message":
+        chat.post("no, 50", name="chat")
+    ask(turn, tool_calls=[PAY])
+    if first == "approval":
+        chat.post("no, 50", name="chat")
+    assert turn.news.is_cancelled
+    approval, answer, result = (each for each in chat.read().events if each.type != "user")
+    assert (answer.approval_id, answer.is_withdrawn, chat.read().approvals) == (approval.id, True, [])
+    assert (result.tool_call_id, "did not run" in result.text) == ("c1", True)
+    chat.fleet.failover()
+    for answers in approval.id, "":
+        with pytest.raises(TaskFinished, match="a later message has cancelled"):
+            chat.answer(turn, answers)
+    turn.finish("CANCELLED")
+    end = chat.read().events[-1]
+    assert (end.state, end.error_code) == ("cancelled", "withdrawn")
+
+
+def test_an_answer_that_comes_first_wins_before_the_handler_has_seen_it(chat: Chat) -> None:
+    turn = chat.start("pay 500")
+    ask(turn, tool_calls=[PAY])
+    chat.answer(turn, chat.read().approvals[0].id)
+    chat.post("thanks")
+    assert not turn.news.is_cancelled
+    assert not any(each.is_withdrawn for each in chat.read().events)
+
+
+def test_an_approval_stays_if_it_opts_out_or_its_turn_has_taken_the_message(chat: Chat) -> None:
+    lasting = chat.start("one")
+    ask(lasting, outlasts_messages=True)
+    taker = chat.start("pay 500", name="chat")
+    chat.post("no, 50", name="chat")
+    taker.ask(take={"room": 1})
+    ask(taker)
+    assert len(chat.read().approvals) == 2
+
+
+# Search
+
+
+def test_a_search_omits_edits_and_includes_what_precedes_a_reset(chat: Chat) -> None:
+    """Small pages give the same result, across threads."""
+    chat.talk("tea 0", thread="b")
+    chat.talk("tea 1", "tea 2")
+    chat.talk("tea 3", rewind={"position": 4})
+    chat.reset()
+    chat.talk("tea 4")
+    expected = [text for number in (4, 3, 1, 0) for text in (f"re tea {number}", f"tea {number}")]
+    assert chat.search("TEA") == chat.search("tea", limit=1) == chat.search("tea", bytes_max=1) == expected
+    assert chat.search("tea re", thread="b", limit=1) == ["re tea 0"]
+    assert chat.search("tea", thread="missing") == []
+
+
+@pytest.mark.parametrize(
+    ("text", "query"),
+    [
+        ("Котик", "котик"),
+        ("Straße", "STRASSE"),
+        ("我的护照号码", "护照"),
+        ("cafe\u0301", "café"),
+        ("5% (a_b)", "% (a_"),
+    ],
+)
+def test_a_search_works_in_any_script(chat: Chat, text: str, query: str) -> None:
+    chat.post(text)
+    chat.post("other")
+    assert chat.search(query) == [text]
+
+
+def test_an_excerpt_shows_the_word_in_a_long_message(chat: Chat) -> None:
+    chat.post("x " * 5000 + "Needle" + " y" * 5000)
+    (excerpt,) = chat.search("needle")
+    assert "Needle" in excerpt
+    assert len(excerpt) <= 300
