@@ -54,7 +54,8 @@ class ThreadReader:
             self._client.set_title(self._thread, text, user=self._user)
         elif command == "/search":
             page = self._client.search(text, user=self._user, thread=self._thread)
-            echo("\n".join(map(match_text, page.matches)) or "no messages", err=True)
+            for found in list(map(match_text, page.matches)) or ["no messages"]:
+                echo(found, err=True)
         elif line == "/new":
             if self._describe().has_resident:  # The program keeps its own history, and may know this command.
                 return False

@@ -333,7 +333,9 @@ def test_threads_are_exported_and_erased_with_their_user(chats: Chats, tmp_path:
     with pytest.raises(Refused):
         user.events("a")
     assert client.threads.download(copy.events("a")[0].attachments[0], user=copy.name) == b"content"
-    assert client.threads.post("chat", "two", user=copy.name, thread="a").result(WAIT_S) == "2: two"
+    client.threads.post("echo", "two", user=copy.name, thread="a").result(WAIT_S)
+    visible = client.threads.read("a", user=copy.name, view="visible").events
+    assert [each.text for each in visible if each.type == "user"] == ["one", "two"]
 
 
 # MCP
