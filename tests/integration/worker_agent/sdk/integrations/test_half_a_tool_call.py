@@ -82,4 +82,7 @@ async def test_half_a_call_fails_the_attempt(run: Any, api: str, fault: Any) -> 
         with pytest.raises(Exception) as raised:  # noqa: PT011
             await tester.run(turn, user="ann")
     assert (refunds, [each.api for each in model.requests]) == ([], [api])
-    assert find_outage(raised.value) if fault == "early_end" else isinstance(classify(raised.value), ModelRefusal)
+    if fault == "early_end":
+        assert find_outage(raised.value)
+    elif api != "gemini":  # It leaves out a call that is cut off, so the framework gets an empty reply.
+        assert isinstance(classify(raised.value), ModelRefusal)

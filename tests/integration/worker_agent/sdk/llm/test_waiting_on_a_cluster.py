@@ -1,6 +1,7 @@
 """The limits of a model call that waits for its provider inside a step."""
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -66,6 +67,16 @@ def test_half_of_the_pool_waits_until_it_is_stopped(shop: Shop) -> None:
     for task in (waiting[1], fourth):
         task.cancel()
     wait_until(lambda: throttled_slots() == 0, "no call waits")
+
+
+def test_a_thread_shows_the_wait_and_can_stop_it(shop: Shop) -> None:
+    threads = shop.cluster.client().threads
+    order = shop.order(HttpError(503, retry_after_s=900))
+    turn = threads.post("small", order, user=order, thread="a")
+    with closing(threads.follow("a", user=order)) as events:
+        assert "waits for a provider" in next(each for each in events if each.type == "waiting").text
+    assert threads.stop("a", user=order) == 1
+    assert (turn.wait(WAIT_S).state, shop.refunds(order)) == ("cancelled", 1)
 
 
 def test_a_shutdown_ends_the_wait_and_uses_an_attempt(shop: Shop) -> None:

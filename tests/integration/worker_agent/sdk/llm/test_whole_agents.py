@@ -1,31 +1,54 @@
-"""Frameworks without an adapter repeat no tool. Their newest releases are installed outside the environment."""
+"""Frameworks without an adapter repeat no tool. Their newest releases get an environment of their own."""
 
-import os
+import sys
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from coordinator.client import TaskFailed
+from coordinator.dev.daemons import Daemon
 from tests.integration.worker_agent.sdk.llm.shop import Shop, await_waiting, open_shop
 from tests.support.app_cluster import start_all
+from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
-from tools.dev.environment import ROOT, cache_directory, create_once, run_uv
+from tools.dev.environment import (
+    ROOT,
+    cache_directory,
+    create_once,
+    environment_name,
+    python_of,
+    run,
+    run_uv,
+    source_copy,
+)
 from worker_agent.testing import Hold, HttpError, ModelReply, ToolCall
 
 pytestmark = pytest.mark.campaign
 
-PACKAGES = ("strands-agents[openai]", "google-adk", "smolagents[openai]", "litellm")
+PACKAGES = ("strands-agents[openai]", "google-adk", "smolagents[openai]", "litellm", "langchain-openai")
 MODULES = "strands.models.openai google.adk.runners smolagents litellm langchain_openai langgraph.graph"
 FRAMEWORKS = ("strands", "adk", "smolagents", "litellm")
 
 
+def install(environment: Path) -> None:
+    """Install the project and the frameworks together, without the lock file, as a user would."""
+    run([sys.executable, "-m", "venv", "--without-pip", environment], "creating a virtual environment")
+    with source_copy(ROOT) as project:
+        command = ["install", "--compile-bytecode", f"--python={python_of(environment)}"]
+        run_uv(ROOT, [*command, f"{project}[server,langgraph]", *PACKAGES], "installing the frameworks")
+
+
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    packages = cache_directory() / "frameworks" / "site-packages"
-    command = ["install", "--compile-bytecode", "--target", str(packages), *PACKAGES]
-    create_once(packages, lambda: run_uv(ROOT, command, "installing the frameworks"))
+    environment = cache_directory() / f"frameworks-{environment_name(ROOT, develop=True)}"
+    create_once(environment, partial(install, environment))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
+        # The daemons get their libraries from there, and the project's code from the checkout.
+        patch.setattr(Cluster, "daemon_class", Daemon)
+        patch.setattr("coordinator.dev.daemons.program", python_of(environment).with_name)
+        patch.delenv("PYTHONPYCACHEPREFIX", raising=False)
         patch.setenv("TEST_IMPORTS", MODULES)
         patch.setenv("LITELLM_LOCAL_MODEL_COST_MAP", "True")  # Otherwise it downloads its prices.
         with open_shop(tmp_path_factory.mktemp("shop")) as opened:
@@ -41,10 +64,10 @@ def test_an_outage_repeats_no_tool(shop: Shop, framework: str) -> None:
     wait_until(lambda: shop.asked_after_refund[order] >= 5, "the call has been sent five times")
     del shop.faults[order]
     assert task.result(WAIT_S) == "Done."
-    assert (len(task.get().attempts), shop.refunds(order)) == (1, 1)
+    assert ([each.error for each in task.get().attempts], shop.refunds(order)) == ([""], 1)
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("framework", ["strands", "smolagents", "litellm"])  # ADK's Gemini sends no half of a call.
 def test_a_cut_off_call_runs_no_tool(shop: Shop, framework: str) -> None:
     order = shop.order(HttpError(400))
     shop.model.script.append(ModelReply(tool_calls=[ToolCall("refund", {"order": order})], fault="token_limit"))
