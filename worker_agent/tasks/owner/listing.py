@@ -101,15 +101,19 @@ class _Merge:
         return bool(self._heap)
 
     def add(self, source: Iterator[_Candidate], sequence_max: int) -> None:
-        heapq.heappush(self._heap, _Head(-sequence_max, next(self._orders), None, source))
+        self._push(sequence_max, None, source)
 
     def step(self) -> _Candidate | None:
         """Read one more candidate, and return the newest. Return None if this step has only opened a source."""
         head = heapq.heappop(self._heap)
         following = next(head.rest, None)
         if following is not None:
-            heapq.heappush(self._heap, _Head(-following.sequence, next(self._orders), following, head.rest))
+            self._push(following.sequence, following, head.rest)
         return head.candidate
+
+    def _push(self, sequence: int, candidate: _Candidate | None, rest: Iterator[_Candidate]) -> None:
+        head = _Head(negated_sequence=-sequence, order=next(self._orders), candidate=candidate, rest=rest)
+        heapq.heappush(self._heap, head)
 
 
 def check_queue(queue: str) -> None:

@@ -171,7 +171,7 @@ class Writes:
                 has_retraction = True
                 index = task.outputs + len(attempt.unsaved.outputs)
                 attempt.hidden_from = min(attempt.hidden_from, index)
-                journal.put_retraction(attempt.home, attempt.row, index, entry)
+                journal.put_retraction(attempt.home, attempt.row, entry, index=index)
         self._followers.notify_output(attempt.home, task.id)
         return has_retraction
 

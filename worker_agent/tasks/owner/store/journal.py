@@ -89,7 +89,7 @@ def _index_in(key: str) -> int:
 # Retractions
 
 
-def put_retraction(home: Home, row: TaskRow, index: int, retraction: JournalEntry) -> None:
+def put_retraction(home: Home, row: TaskRow, retraction: JournalEntry, *, index: int) -> None:
     """Store a copy of the output entry with this index, which retracts earlier ones."""
     row.has_retractions = True
     home.put(f"{log_prefix(row)}{RETRACTIONS}{index:08x}", retraction.value.encode())

@@ -146,7 +146,7 @@ class TaskTable:
         self._uncount(home, row)
         size_bytes = row.ByteSize() + row.log_bytes + TASK_OVERHEAD_BYTES
         if task.id not in self.entries:
-            self._store_resting(home, row, token, size_bytes)
+            self._store_resting(home, row, token=token, size_bytes=size_bytes)
             return
         if row.index not in (IN_MEMORY, NEVER_STORED):
             home.put(index_key(row), None)
@@ -156,7 +156,7 @@ class TaskTable:
         home.live_bytes += size_bytes
         home.put(LIVE + token, row.SerializeToString())
 
-    def _store_resting(self, home: Home, row: TaskRow, token: str, size_bytes: int) -> None:
+    def _store_resting(self, home: Home, row: TaskRow, *, token: str, size_bytes: int) -> None:
         index = INDEX_OF_STATE[row.task.state]
         is_moving = row.index != index
         if row.index == IN_MEMORY:

@@ -1,7 +1,8 @@
 """Remember when something is due. Pure. operations/wakeups.py acts on it.
 
 What is not in memory has a timer row, and the heap has only the earliest such time of each home. A queued task needs
-no row for its delay or expiry, because a new owner loads it anyway. A timer may fire early or twice, but never late.
+no row for its delay or expiry, because a new owner loads it anyway.
+A timer may fire early or twice, but none is missed.
 """
 
 from __future__ import annotations

@@ -1,12 +1,28 @@
 """A suspended user's tasks and schedules, over days."""
 
-from tests.support.drivers.owner import DAY_S, Fleet
+import pytest
+
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition, TaskTraits
+from coordinator.common.model.errors import UserSuspended
+from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from tests.unit.worker_agent.tasks.owner.test_schedules import Schedules
 
 
 def suspend(fleet: Fleet, is_suspended: bool = True) -> None:
     fleet.worker.owner.suspension.set_suspended(fleet.worker.owner.home("ann"), is_suspended)
     fleet.settle()
+
+
+def test_a_trait_and_not_a_name_refuses_a_task(fleet: Fleet) -> None:
+    """An application's task may be named like that of a channel, and is then held like any other."""
+    lookalike = TaskDefinition(name="channels.mine.receive", pool=POOL)
+    declared = TaskDefinition(name="inbound", pool=POOL, traits=TaskTraits(is_refused_while_suspended=True))
+    fleet.catalog = Catalog(tasks={each.name: each for each in (lookalike, declared)})
+    fleet.deploy()
+    suspend(fleet)
+    assert fleet.states(fleet.submit(lookalike.name, user="ann")) == "waiting"
+    with pytest.raises(UserSuspended):
+        fleet.submit(declared.name, user="ann")
 
 
 def test_tasks_outlast_their_time_to_live_and_keep_their_order(fleet: Fleet) -> None:
