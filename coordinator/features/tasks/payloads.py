@@ -8,6 +8,7 @@ import json
 import math
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
+from functools import cache, partial
 from typing import Any, NoReturn
 
 from coordinator.features.tasks.json_budget import JsonBudget, current_json_budget
@@ -98,17 +99,20 @@ class _Converter:
 
     def _model(self, model: Any) -> Any:
         """Prefer the model's JSON mode, which runs all its serializers, unless that would spoil bytes or sets."""
-        dump, before = model.__pydantic_serializer__.to_python, self.own_forms
-        plain = self.convert(whole := dump(model, by_alias=True, polymorphic_serialization=True), True)
+        dump = partial(model.__pydantic_serializer__.to_python, model, by_alias=True)
+        with_subclasses = _subclass_options(dump)
+        own_forms_before = self.own_forms
+        whole = dump(**with_subclasses)
+        plain = self.convert(whole, True)
         # Pydantic leaves out the fields that a subclass adds. They may be data or secrets, so do not guess.
-        if self.unknown is _refuse and (name := _first_missing(whole, dump(model, by_alias=True))):
+        if self.unknown is _refuse and (name := _first_missing(whole, dump())):
             raise ValueError(
                 f"{type(model).__name__} holds a subclass whose field {name!r:.100} would be lost; name the subclass "
                 "in the annotation, or use `model_dump` to choose the fields"
             )
-        if self.own_forms != before:
+        if self.own_forms != own_forms_before:
             return plain
-        return dump(model, by_alias=True, mode="json", polymorphic_serialization=True)
+        return dump(mode="json", **with_subclasses)
 
     def _key(self, key: object, converts_keys: bool) -> str:
         if isinstance(key, str):
@@ -117,6 +121,22 @@ class _Converter:
             raise ValueError(f"the dictionary key {key!r} would come back as a string; use string keys")
         plain = self.convert(key, converts_keys)
         return plain if isinstance(plain, str) else _encode(plain)
+
+
+@cache
+def is_pydantic_2_12() -> bool:
+    """Return whether pydantic is the oldest that we support, which CrewAI needs."""
+    from pydantic.version import version_short
+
+    return version_short() == "2.12"
+
+
+def _subclass_options(dump: Callable[..., Any]) -> dict[str, bool]:
+    """Return the options with which a model's `dump` includes the fields of the subclasses that it holds."""
+    if not is_pydantic_2_12():
+        return {"polymorphic_serialization": True}
+    # The older option also skips the serializers in annotations, so it is used only where it adds a field.
+    return {"serialize_as_any": True} if _first_missing(dump(serialize_as_any=True), dump()) else {}
 
 
 def _first_missing(whole: Any, part: Any) -> str:

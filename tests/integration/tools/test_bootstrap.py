@@ -225,3 +225,16 @@ def test_the_lock_pins_every_dependency() -> None:
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines if not line.startswith("#")}
     assert names - {project["name"]} <= pinned
+
+
+@pytest.mark.parametrize(
+    ("package", "module", "pattern"),
+    [
+        ("protobuf", "task_pb2.py", r"Protobuf Python Version: ([\d.]+)"),
+        ("grpcio", "task_pb2_grpc.py", r"GRPC_GENERATED_VERSION = '([\d.]+)'"),
+    ],
+)
+def test_the_bounds_match_the_generated_code(package: str, module: str, pattern: str) -> None:
+    """Generated code refuses an older runtime at import, so a new generator must raise the bound."""
+    [version] = re.findall(pattern, (ROOT / "coordinator/api/v1" / module).read_text())
+    assert f"{package}>={version}" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]

@@ -1,11 +1,13 @@
-"""The wheel, as a user who is not root gets it from pip: with the newest dependencies, and without the checkout."""
+"""The wheel, as a user who is not root gets it from pip: with the newest or oldest dependencies, and no checkout."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 import tomllib
 import zipfile
@@ -22,7 +24,7 @@ from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import release
 from tools.dev.conda_package import CondaPackage
-from tools.dev.environment import ROOT, source_files
+from tools.dev.environment import ROOT, run_uv, source_files
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
 
@@ -55,6 +57,52 @@ from my_agent import shout
 with connect() as cluster:
     print(cluster.tasks.submit(shout, {"name": "Ann"}, user="ann").result())
 """
+PLAIN_CLIENT = """
+import os
+from importlib.util import find_spec
+
+import requests
+from pydantic import BaseModel
+
+from worker_agent import App, BlockingContext
+
+app = App()
+
+class Note(BaseModel):
+    data: bytes
+
+@app.task
+def echo(note: Note) -> Note:
+    return note
+
+@app.task
+def ask(ctx: BlockingContext) -> str:
+    assert ctx.call(echo, {"note": Note(data=bytes([255]))}).data == bytes([255])
+    assert not find_spec("openai") and not find_spec("pydantic_ai")
+    reply = requests.post(
+        os.environ["OPENAI_BASE_URL"] + "/chat/completions",
+        json={"model": "gpt-4o", "messages": [{"role": "user", "content": "Hello"}]},
+        headers={"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]},
+    )
+    return reply.json()["choices"][0]["message"]["content"]
+"""
+CREW = """
+import os
+
+os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}
+
+from crewai import Agent, Crew, Task
+
+from worker_agent import App
+
+app = App()
+
+@app.task
+def ask() -> str:
+    agent = Agent(role="Greeter", goal="Greet", backstory="Polite", llm="gpt-4o")
+    task = Task(description="Say hello.", expected_output="A greeting", agent=agent)
+    return Crew(agents=[agent], tasks=[task]).kickoff().raw
+"""
 
 
 class Account:
@@ -78,11 +126,11 @@ class Account:
         assert done.returncode == status, done.stdout + done.stderr
         return str(done.stderr if status else done.stdout)
 
-    def install(self, python: Path, name: str, requirement: str, bytecode: str = "--no-compile") -> Path:
+    def install(self, python: Path, name: str, *arguments: str, bytecode: str = "--no-compile") -> Path:
         """Install into a new environment, and return the directory of its commands."""
         environment = self.home / name
         self.run(python, "-m", "venv", "--without-pip", environment)
-        self.run(python, "-m", "pip", "--python", environment, "install", bytecode, requirement)
+        self.run(python, "-m", "pip", "--python", environment, "install", bytecode, *arguments)
         return environment / "bin"
 
     @contextmanager
@@ -113,6 +161,27 @@ def wheel() -> Iterator[Path]:
         yield Path(shutil.copy(built, directory)) if built else release.build(Path(directory))
 
 
+def install_python(version: str, directory: Path) -> Path:
+    """Return an interpreter beneath a directory that every account can read."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CACHE_HOME", str(directory))
+        return require_program(CondaPackage("python", version, "python", accepts_any_version=False))
+
+
+def check_metered_call(account: Account, commands: Path, app: str) -> None:
+    """Run an app's task `ask` on a cluster with the stand-in model, and check that its one call is charged."""
+    (account.home / "app" / "my_agent.py").write_text(app)
+    clusterctl = commands / "clusterctl"
+    with account.running(clusterctl, "dev", "--app=my_agent:app", "--stand-in", until="/login#"):
+        assert "stand-in" in account.run(clusterctl, "tasks", "submit", "ask", "--user=ann", "--wait")
+
+        def groups() -> Any:
+            return json.loads(account.run(clusterctl, "quota", "usage", "--user=ann", "-o", "json"))["groups"]
+
+        [usage] = wait_until(groups, "the call is charged")
+        assert (usage["calls"], usage["estimated_calls"], usage["cost_usd"] > 0) == (1, 0, True)
+
+
 def test_the_wheel_has_every_file_of_the_packages(wheel: Path) -> None:
     """A new kind of data file must be added to `package-data`."""
     wanted = {
@@ -123,13 +192,12 @@ def test_the_wheel_has_every_file_of_the_packages(wheel: Path) -> None:
 
 
 @pytest.mark.parametrize("version", [PYTHONS[0], PYTHONS[-1]])
-def test_an_installation_works(wheel: Path, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_installation_works(wheel: Path, version: str) -> None:
     """The server passes its check and serves the dashboard, and a caller without extras is small and gets a result."""
-    monkeypatch.setenv("XDG_CACHE_HOME", str(wheel.parent))
-    python = require_program(CondaPackage("python", version, "python", accepts_any_version=False))
+    python = install_python(version, wheel.parent)
     account = Account(wheel.parent / version)
 
-    caller = account.install(python, "caller", str(wheel), "--compile")
+    caller = account.install(python, "caller", str(wheel), bytecode="--compile")
     size = sum(each.stat().st_size for each in (caller.parent / "lib").rglob("*") if each.is_file())
     assert size < CALLER_BYTES_MAX
     for extra, program, argument in [
@@ -154,3 +222,26 @@ def test_an_installation_works(wheel: Path, version: str, monkeypatch: pytest.Mo
             assert any("plotly" in each for each in assets)
             for path in [*assets, *(page.path for page in PAGES if "{" not in page.path)]:
                 assert browser.get(link[1] + path, allow_redirects=False).status_code == 200, path
+
+
+def test_the_lowest_versions_work(wheel: Path) -> None:
+    """With every dependency at its bound, and no library for models, values keep their types and a call is metered."""
+    pins = wheel.parent / "lowest.txt"
+    resolve = ["compile", "--resolution=lowest-direct", "--extra=server", f"--python={sys.executable}"]
+    resolve += [f"--python-version={PYTHONS[0]}", f"--output-file={pins}", str(ROOT / "pyproject.toml")]
+    run_uv(ROOT, resolve, "finding the lowest versions")
+    pins.chmod(0o644)
+    account = Account(wheel.parent / "lowest")
+    python = install_python(PYTHONS[0], wheel.parent)
+    commands = account.install(python, "server", f"{wheel}[server]", f"--constraint={pins}")
+    account.run(commands / "clusterctl", "dev", "--check")
+    check_metered_call(account, commands, PLAIN_CLIENT)
+
+
+def test_crewai_can_be_installed_beside_it(wheel: Path) -> None:
+    """CrewAI needs an older pydantic and openai than `ctx.llm` does, and its calls are metered all the same."""
+    account = Account(wheel.parent / "crewai")
+    python = install_python(PYTHONS[0], wheel.parent)
+    # Without its bound, pip could settle for an ancient CrewAI.
+    commands = account.install(python, "server", f"{wheel}[server]", "crewai>=1.15", bytecode="--compile")
+    check_metered_call(account, commands, CREW)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache, partial
 from types import FunctionType, SimpleNamespace
@@ -16,12 +17,14 @@ from pydantic_core import CoreConfig, SchemaValidator
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
-from coordinator.features.tasks.payloads import to_json, to_plain
+from coordinator.features.tasks.payloads import is_pydantic_2_12, to_json, to_plain
 from worker_agent.runtime.values import stored_models
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 
 LISTED_ERRORS_MAX = 10_000
 Change = Callable[[dict[str, Any]], Any]
+
+_marking_classes = threading.Lock()
 
 
 def encode(value: object, what: str, bytes_max: int = VALUE_BYTES_MAX, *, converts_keys: bool = False) -> str:
@@ -66,9 +69,26 @@ def _keep_unknown_keys(node: dict[str, Any]) -> Any:
 @lru_cache(1024)
 def decoder(hint: Any, unknown_fields: Change = _keep_unknown_keys) -> Callable[[str], Any]:
     """Return a function that validates JSON as a type, and reads bytes as base64 at any depth."""
-    # Without `_use_prebuilt=False`, a model's own validator would take the base64 text for the bytes.
     schema = _rewrite(_schema(hint), lambda node: unknown_fields(_read_as_written(node)))
-    return SchemaValidator(schema, CoreConfig(val_json_bytes="base64"), _use_prebuilt=False).validate_json
+    return _build_validator(schema).validate_json
+
+
+def _build_validator(schema: Any) -> SchemaValidator:
+    """Return a validator that does not reuse those of the classes, which would take base64 text for the bytes."""
+    config = CoreConfig(val_json_bytes="base64")
+    if not is_pydantic_2_12():
+        return SchemaValidator(schema, config, _use_prebuilt=False)
+    # That version has no such option, but it does not reuse the validator of a class that is marked as incomplete.
+    with _marking_classes:
+        classes = {node["cls"] for node in nodes(schema) if node["type"] in ("model", "dataclass")}
+        complete = [each for each in classes if vars(each).get("__pydantic_complete__")]
+        try:
+            for each in complete:
+                each.__pydantic_complete__ = False
+            return SchemaValidator(schema, config)
+        finally:
+            for each in complete:
+                each.__pydantic_complete__ = True
 
 
 @lru_cache(1024)
