@@ -54,5 +54,6 @@ def owned_by(owner: ChargedAttempt) -> Iterator[None]:
     try:
         yield
     finally:
-        owner.context = owner.meter = None
+        owner.context = None
+        owner.meter = None
         current_owner.reset(token)

@@ -23,19 +23,33 @@ _REASONS = {
 
 def note_response(replay: Replay, response: ModelResponse) -> None:
     """Remember a response that was cut off. The write of its step, if any, also stores this."""
-    if reason := _REASONS.get(response.finish_reason):
-        tail = str((response.message or {}).get("content") or "").strip()[-TAIL_CHARS:]
+    reason = _REASONS.get(response.finish_reason)
+    if reason:
+        text = str((response.message or {}).get("content") or "")
+        tail = text.strip()[-TAIL_CHARS:]
         replay.remember(_PREFIX + digest(tail), [reason, tail])
 
 
 async def finish_reason(replay: Replay, result: str) -> str:
     """Return "length", "content_filter" or "" for a JSON result. For one without text, the emitted text counts."""
-    if not (names := [name for name in replay.journal.values if name.startswith(_PREFIX)]):
+    names = [name for name in replay.journal.values if name.startswith(_PREFIX)]
+    if not names:
         return ""
-    values = [result] if result.startswith('"') and result != '""' else replay.last_outputs
-    reply = "".join(json.loads(each) for each in values if each.startswith('"')).strip()
+    reply = _reply_text(replay, result)
     for name in reversed(names):
         reason, tail = await replay.recall(name)
-        if reply.endswith(tail) and (tail or not reply):
+        # A model can be cut off before its first word. That explains only an empty reply.
+        is_the_end = reply.endswith(tail) if tail else not reply
+        if is_the_end:
             return str(reason)
     return ""
+
+
+def _reply_text(replay: Replay, result: str) -> str:
+    has_text = _is_json_string(result) and result != '""'
+    values = [result] if has_text else replay.last_outputs
+    return "".join(json.loads(value) for value in values if _is_json_string(value)).strip()
+
+
+def _is_json_string(value: str) -> bool:
+    return value.startswith('"')

@@ -1,8 +1,8 @@
 """The meter of one attempt. Each model call is charged once for what it used, however it ends.
 
-A call first reserves the most that it can use. While it runs, its usage so far is reported to the executor and from
-there to the ledger. This process normally settles the reservation. If it dies, the executor does, and if that dies too,
-the reservation expires in the ledger.
+A call first reserves its prompt and room for a reply. While it runs, its usage so far is reported to the executor and
+from there to the ledger. This process normally settles the reservation, with any excess. If it dies, the executor does,
+and if that dies too, the reservation expires in the ledger.
 
 A reservation needs the attempt's event loop. An async handler blocks that loop if it calls a blocking client, or joins
 a thread that does. Such a call is sent first, and reserved regardless of limits when the loop runs again.
@@ -15,8 +15,8 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Future, wait
-from contextlib import asynccontextmanager, nullcontext, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -29,7 +29,7 @@ from worker_agent.errors import Outage
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
 from worker_agent.runtime.metering.prices import Prices
-from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, PromptRecorder, cut, message_text
+from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, WORD_CHARS_MAX, PromptRecorder, cut, message_text
 from worker_agent.runtime.metering.reservations import holds_reservation, open_reservation
 from worker_agent.runtime.metering.spans import model_span
 from worker_agent.runtime.replay.calls import Replay
@@ -43,6 +43,16 @@ REPLY_CHARS_MAX = 40_000
 """With the longest prompt, and six bytes of JSON for each character, a record still fits one row of 1 MiB."""
 
 
+@dataclass(eq=False)
+class _OpenCall:
+    """A call in progress."""
+
+    task: asyncio.Task[Any] | None
+    interrupter: asyncio.Timeout
+    """A timeout without a deadline. Expiring it cancels the call's block, and not the rest of its asyncio task."""
+    settled: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class Meter:
     """Charges, prices, records and traces model calls. Create it in the asyncio task of the attempt."""
 
@@ -54,12 +64,11 @@ class Meter:
         self.loop = asyncio.get_running_loop()
         self._attempt = asyncio.current_task()
         self._is_closed = False
-        self._open: dict[asyncio.Timeout, tuple[asyncio.Task[Any] | None, asyncio.Event]] = {}
-        """For each call in progress: the timeout that stops it, its asyncio task, and an event that is set when
-        settled."""
+        self._open: set[_OpenCall] = set()
         self.sent_first: list[Future[Any]] = []
         """The settlements of the calls that did not wait for a reservation."""
         self._pinged_at_s = 0.0
+        """When a waiting thread gave the loop a callback that has not run yet, or 0."""
 
     @property
     def is_cancelled(self) -> bool:
@@ -98,14 +107,21 @@ class Meter:
                 )
             return future.done()
         while not future.done():
-            if not (pinged_at_s := self._pinged_at_s):
-                self._pinged_at_s = time.monotonic()
-                with suppress(RuntimeError):  # The loop is closed.
-                    self.loop.call_soon_threadsafe(setattr, self, "_pinged_at_s", 0.0)
+            pinged_at_s = self._pinged_at_s  # The loop may clear it at any moment.
+            if not pinged_at_s:
+                self._ping_loop()
             elif time.monotonic() - pinged_at_s > BLOCKED_S and not is_strict:
                 return False
             wait([future], BLOCKED_S / 4)
         return True
+
+    def _ping_loop(self) -> None:
+        def on_ping() -> None:
+            self._pinged_at_s = 0.0
+
+        self._pinged_at_s = time.monotonic()
+        with suppress(RuntimeError):  # The loop is closed.
+            self.loop.call_soon_threadsafe(on_ping)
 
     @asynccontextmanager
     async def call(
@@ -124,72 +140,93 @@ class Meter:
         if not is_sent:
             self.check(request)
         await self._prices.load()
-        reserved = Usage(request.input_tokens_max, output_tokens=request.output_tokens_reserved)
-        most = self._prices.price(request, ModelResponse(reserved))
-        least = self._prices.price(request, ModelResponse(Usage(request.input_tokens, is_estimate=True)))
         record, prefixes = self._prompts.describe(request)
-        reserve = ReserveTokens(most.tokens, most.cost_usd, least, request.model, record, is_sent=is_sent)
-        reservation_id = await open_reservation(self._runtime, self.replay, reserve, request.quota_wait_s)
-        is_traced, failure = "opentelemetry.trace" in sys.modules, None
+        reservation_id = await self._reserve(request, record, is_sent=is_sent)
+
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
-        stop, settled = asyncio.timeout(None), asyncio.Event()
-        self._open[stop] = asyncio.current_task(), settled
+        call = _OpenCall(asyncio.current_task(), asyncio.timeout(None))
+        self._open.add(call)
+        failure: BaseException | None = None
         try:
-            with model_span(request, self._prices.provider(request.url), observe) if is_traced else nullcontext():
-                async with stop:
+            with self._span(request, observe):
+                async with call.interrupter:
                     if self._is_closed and is_sent:
-                        stop.reschedule(0)  # The block still gets a reply that is complete.
+                        call.interrupter.reschedule(0)  # The block still gets a reply that is complete.
                     elif self._is_closed:
                         raise TaskCancelled("the attempt has ended")
                     yield
         except BaseException as error:
-            if isinstance(failure := error, TimeoutError) and stop.expired():
-                raise (failure := TaskCancelled("the attempt has ended")) from None
+            if isinstance(error, TimeoutError) and call.interrupter.expired():
+                failure = TaskCancelled("the attempt has ended")
+                raise failure from None
+            failure = error
             raise
         finally:
             reporting.cancel()
-            del self._open[stop]
-            note_response(self.replay, response := observe())
-            if isinstance(failure, Outage) and not response.usage.tokens:  # It may be repeated for an hour.
-                last = [replace(each, text=cut(each.text, LABEL_CHARS_MAX)) for each in record.prompt[-1:]]
-                record = replace(record, prompt=last, repeated_messages=0, repeated_from=0)
+            self._open.remove(call)
+            response = observe()
+            note_response(self.replay, response)
+            if isinstance(failure, Outage) and not response.usage.tokens:
+                record = _abridged(record)  # The call may be repeated for an hour.
             else:
                 self._prompts.remember(record.number, prefixes)
             ended = _ended(record, response, failure)
             try:
                 await self._settle(SettleTokens(reservation_id, self._prices.price(request, response), ended))
             finally:
-                settled.set()
+                call.settled.set()
 
     async def record_cached(self, request: ModelRequest, response: ModelResponse) -> None:
         """Record a call that a cache has answered. It is free."""
         note_response(self.replay, response)
         record, prefixes = self._prompts.describe(request)
         self._prompts.remember(record.number, prefixes)
-        await self._settle(SettleTokens("", Usage(), replace(_ended(record, response, None), is_cached=True)))
+        ended = replace(_ended(record, response, failure=None), is_cached=True)
+        await self._settle(SettleTokens(reservation_id="", usage=Usage(), record=ended))
 
     def stop(self) -> None:
         """Make the calls in progress raise TaskCancelled, so that the provider does no work that nobody is charged."""
-        for stop, (task, _) in self._open.items():
+        for call in self._open:
             # A second cancellation would interrupt the closing of its connection.
-            if task and not task.cancelling() and not stop.expired():
-                stop.reschedule(0)
+            if call.task and not call.task.cancelling() and not call.interrupter.expired():
+                call.interrupter.reschedule(0)
 
     async def close(self) -> None:
         """Stop the calls that the handler has left behind, and wait until they are settled."""
         self._is_closed = True
         self.stop()
-        for _, settled in list(self._open.values()):
-            await settled.wait()
+        for call in list(self._open):
+            await call.settled.wait()
         for settlement in list(self.sent_first):
             await asyncio.wrap_future(settlement)
+
+    async def _reserve(self, request: ModelRequest, record: ModelCall, *, is_sent: bool) -> str:
+        """Return the id of the call's reservation."""
+        prompt = Usage(request.input_tokens, is_estimate=True)
+        with_reply = Usage(request.input_tokens_max, output_tokens=request.output_tokens_reserved)
+        held = self._prices.price(request, ModelResponse(with_reply))
+        reserve = ReserveTokens(
+            tokens=held.tokens,
+            cost_usd=held.cost_usd,
+            usage=self._prices.price(request, ModelResponse(prompt)),
+            model=request.model,
+            record=record,
+            is_sent=is_sent,
+        )
+        return await open_reservation(self._runtime, self.replay, reserve, wait_s=request.quota_wait_s)
+
+    def _span(self, request: ModelRequest, observe: Callable[[], ModelResponse]) -> AbstractContextManager[None]:
+        if "opentelemetry.trace" not in sys.modules:  # An app that has not imported it has no exporter.
+            return nullcontext()
+        return model_span(request, self._prices.provider(request.url), observe)
 
     async def _report(self, reservation_id: str, request: ModelRequest, observe: Callable[[], ModelResponse]) -> None:
         reported = Usage()
         with suppress(Exception):  # The attempt or the executor has ended.
             while True:
                 await asyncio.sleep(REPORT_INTERVAL_S)
-                if (response := observe()).usage != reported:
+                response = observe()
+                if response.usage != reported:
                     reported = response.usage
                     await self._runtime.call(ReportUsage(reservation_id, self._prices.price(request, response)))
 
@@ -198,13 +235,25 @@ class Meter:
             await self._runtime.call(request)
 
 
+def _abridged(record: ModelCall) -> ModelCall:
+    """Return a record with only the start and the end of its last message."""
+    last = [replace(message, text=cut(message.text, LABEL_CHARS_MAX)) for message in record.prompt[-1:]]
+    return replace(record, prompt=last, repeated_messages=0, repeated_from=0)
+
+
 def _ended(record: ModelCall, response: ModelResponse, failure: BaseException | None) -> ModelCall:
-    error = "" if failure is None else f"{type(failure).__name__}: {failure}".removesuffix(": ")
+    """Return a record with the call's outcome."""
     return replace(
         record,
         reply=cut(message_text(response.message or {}), REPLY_CHARS_MAX),
-        finish_reason=cut(response.finish_reason, 40),
-        error="cancelled"
-        if isinstance(failure, asyncio.CancelledError | TaskCancelled)
-        else cut(error, ERROR_CHARS_MAX),
+        finish_reason=cut(response.finish_reason, WORD_CHARS_MAX),
+        error=_error_text(failure),
     )
+
+
+def _error_text(failure: BaseException | None) -> str:
+    if failure is None:
+        return ""
+    if isinstance(failure, asyncio.CancelledError | TaskCancelled):
+        return "cancelled"
+    return cut(f"{type(failure).__name__}: {failure}".removesuffix(": "), ERROR_CHARS_MAX)

@@ -16,6 +16,8 @@ from worker_agent.runtime.metering.call import ModelRequest
 
 MESSAGES_MAX = 20
 LABEL_CHARS_MAX = 500
+WORD_CHARS_MAX = 40
+"""For a role or a finish reason, which a caller or a provider could make any length."""
 ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
 
 
@@ -25,63 +27,94 @@ class PromptRecorder:
     def __init__(self, prompt_chars_max: int) -> None:
         self._chars_max = prompt_chars_max
         self._count = 0
-        self._prefixes: dict[int, int] = {}
-        """The number of the first call whose prompt started with some messages, by their hash."""
+        self._first_calls: dict[int, int] = {}
+        """By the hash of some messages, the number of the first call whose prompt started with them."""
 
     def describe(self, request: ModelRequest) -> tuple[ModelCall, list[int]]:
         """Return the record of a new call without its outcome, and what to `remember` once that is stored."""
         self._count += 1
-        messages = [ModelMessage(cut(str(each.get("role")), 40), message_text(each)) for each in request.messages]
-        prefixes = [0]
-        for message in messages:
-            prefixes.append(hash((prefixes[-1], message)))
-        # The last message is always stored, so that every record shows what was asked.
-        repeated = next((count for count in range(len(messages) - 1, 0, -1) if prefixes[count] in self._prefixes), 0)
+        messages = [
+            ModelMessage(role=cut(str(message.get("role")), WORD_CHARS_MAX), text=message_text(message))
+            for message in request.messages
+        ]
+        prefixes = _prefix_hashes(messages)
+        repeated = self._repeated_count(prefixes)
         record = ModelCall(
-            self._count,
-            request.operation,
-            request.model,
-            cut(_parameters_text(request.parameters), LABEL_CHARS_MAX),
-            repeated,
-            self._prefixes.get(prefixes[repeated], 0),
-            self._fit(messages[repeated:]),
+            number=self._count,
+            operation=request.operation,
+            model=request.model,
+            parameters=cut(_parameters_text(request.parameters), LABEL_CHARS_MAX),
+            repeated_messages=repeated,
+            repeated_from=self._first_calls.get(prefixes[repeated], 0),
+            prompt=self._fit(messages[repeated:]),
         )
         return record, prefixes[repeated + 1 :]
 
     def remember(self, number: int, prefixes: list[int]) -> None:
         """Let later records refer to a call."""
         for prefix in prefixes:
-            self._prefixes.setdefault(prefix, number)
+            self._first_calls.setdefault(prefix, number)
+
+    def _repeated_count(self, prefixes: list[int]) -> int:
+        """Return how many messages an earlier call started with too."""
+        message_count = len(prefixes) - 1
+        # The last message is always stored, so that every record shows what was asked.
+        for count in range(message_count - 1, 0, -1):
+            if prefixes[count] in self._first_calls:
+                return count
+        return 0
 
     def _fit(self, messages: list[ModelMessage]) -> list[ModelMessage]:
+        """Return the first and the latest messages, cut to the limit on characters."""
         if not self._chars_max:
-            return [ModelMessage("omitted", f"{len(messages):,} messages")]
+            return [_omission(len(messages))]
         omitted = max(0, len(messages) - MESSAGES_MAX)
         kept = messages[:1] + messages[1 + omitted :]
-        # Short messages stay whole, and the long ones share what is left.
-        left = share = self._chars_max
-        for index, chars in enumerate(sorted(len(each.text) for each in kept)):
-            if chars > (share := left // (len(kept) - index)):
-                break
-            left -= chars
-        kept = [ModelMessage(each.role, cut(each.text, share)) for each in kept]
-        return [kept[0], ModelMessage("omitted", f"{omitted:,} messages"), *kept[1:]] if omitted else kept
+        chars_max = _fair_share([len(message.text) for message in kept], self._chars_max)
+        kept = [ModelMessage(message.role, cut(message.text, chars_max)) for message in kept]
+        if omitted:
+            kept.insert(1, _omission(omitted))
+        return kept
+
+
+def _prefix_hashes(messages: list[ModelMessage]) -> list[int]:
+    """Return a list whose item N is the hash of the first N messages."""
+    hashes = [0]
+    for message in messages:
+        hashes.append(hash((hashes[-1], message)))
+    return hashes
+
+
+def _fair_share(lengths: list[int], total: int) -> int:
+    """Return the length to cut texts to, so that short ones stay whole and the long ones share what is left."""
+    left = total
+    for index, length in enumerate(sorted(lengths)):
+        share = left // (len(lengths) - index)
+        if length > share:
+            return share
+        left -= length
+    return total
+
+
+def _omission(count: int) -> ModelMessage:
+    return ModelMessage("omitted", f"{count:,} messages")
 
 
 def cut(text: str, chars_max: int) -> str:
     """Return valid Unicode that has the start and the end of a text, and says how much is missing between them."""
-    if (excess := len(text) - chars_max) > 0:
-        text = f"{text[: chars_max // 2]}[... {excess:,} characters ...]{text[chars_max // 2 + excess :]}"
+    excess = len(text) - chars_max
+    if excess > 0:
+        middle = chars_max // 2
+        text = f"{text[:middle]}[... {excess:,} characters ...]{text[middle + excess :]}"
     return text.encode(errors="replace").decode()
 
 
 def message_text(message: Mapping[str, Any]) -> str:
     """Return the content and the tool calls of a message as lines."""
-    parts = [
-        part
-        for value in (message.get("content"), message.get("tool_calls"))
-        for part in (value if isinstance(value, list) else [value])
-    ]
+    parts: list[object] = []
+    for name in ("content", "tool_calls"):
+        value = message.get(name)
+        parts += value if isinstance(value, list) else [value]
     return "\n".join(_part_text(part) for part in parts if part)
 
 
@@ -92,19 +125,22 @@ def _part_text(part: object) -> str:
         case {"function": {"name": name, "arguments": arguments}}:
             return f"{name}({arguments})"
         case {"type": "function_call" | "tool_use", "name": name, **rest}:
-            return f"{name}({rest.get('arguments') or json.dumps(rest.get('input'), ensure_ascii=False)})"
+            arguments = rest.get("arguments") or json.dumps(rest.get("input"), ensure_ascii=False)
+            return f"{name}({arguments})"
         case {"type": kind} if kind in ATTACHMENT_TYPES:
             return f"[{kind}]"
     return json.dumps(part, ensure_ascii=False)
 
 
 def _parameters_text(parameters: Mapping[str, Any]) -> str:
-    def value_text(value: object) -> str:
-        match value:
-            case {"function": {"name": name}} | {"name": name}:
-                return str(name)
-            case list():
-                return ",".join(map(value_text, value))
-        return cut(json.dumps(value, ensure_ascii=False), LABEL_CHARS_MAX // 5)
+    return " ".join(f"{name}={_value_text(value)}" for name, value in parameters.items())
 
-    return " ".join(f"{name}={value_text(value)}" for name, value in parameters.items())
+
+def _value_text(value: object) -> str:
+    """Return a parameter's value in short. Of a tool or a schema, that is its name."""
+    match value:
+        case {"function": {"name": name}} | {"name": name}:
+            return str(name)
+        case list():
+            return ",".join(map(_value_text, value))
+    return cut(json.dumps(value, ensure_ascii=False), LABEL_CHARS_MAX // 5)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -14,51 +15,80 @@ from worker_agent.errors import Throttled
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import ReserveTokens, Runtime, SettleTokens
 
+POLL_S_MIN = 0.5
+"""The shortest time between two requests of a call that waits for its quota."""
+
 _held: ContextVar[tuple[Reservation, ...]] = ContextVar("reservations", default=())
 """What the current branch of a handler has reserved by hand. The branches that it starts inherit them."""
 
 
 def holds_reservation(replay: Replay | None = None) -> bool:
     """Return whether the current code has an unsettled `ctx.quota.reserve` of this attempt, or of any that runs."""
-    held = (each._replay for each in _held.get() if not each._is_settled)
-    return any(each is replay if replay else not each.is_closed for each in held)
+    attempts = [reservation._replay for reservation in _unsettled()]
+    if replay:
+        return any(attempt is replay for attempt in attempts)
+    return any(not attempt.is_closed for attempt in attempts)
 
 
 def hold(reservation: Reservation) -> Reservation:
     """Make a reservation cover the model calls that the current code makes next, and return it."""
-    _held.set((reservation, *(each for each in _held.get() if not each._is_settled)))
+    _held.set((reservation, *_unsettled()))
     return reservation
+
+
+def _unsettled() -> list[Reservation]:
+    return [reservation for reservation in _held.get() if not reservation._is_settled]
 
 
 async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens, wait_s: float = 0) -> str:
     """Return the id of a new reservation. If the caller is cancelled first, it is closed without a charge.
 
+    While the quota asks for delays that add up to at most `wait_s`, it waits in place.
+
     Raises:
         Throttled, QuotaTooSmall: See `Quota.reserve`.
     """
+    while True:
+        request = replace(request, frees_space=replay.changes.frees_space)
+        reservation_id, delay_s, reason = await _reserve_once(runtime, request)
+        if reservation_id:
+            return reservation_id
+        pause_s = max(delay_s, POLL_S_MIN)
+        if pause_s > wait_s:
+            throttled = Throttled(delay_s, reason)
+            replay.note_throttle(throttled)
+            raise throttled
+        await asyncio.sleep(pause_s)
+        wait_s -= pause_s
 
-    def release(reply: asyncio.Future[tuple[str, float, str]]) -> None:
-        if not reply.cancelled() and not reply.exception() and (unused_id := reply.result()[0]):
-            settling = asyncio.ensure_future(runtime.call(SettleTokens(unused_id, Usage(), None)))
-            settling.add_done_callback(lambda done: done.cancelled() or done.exception())
 
-    request = replace(request, frees_space=replay.changes.frees_space)
+async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, float, str]:
+    # A request that has been sent cannot be taken back, so it outlives a cancellation and is released afterwards.
     reserving = asyncio.ensure_future(runtime.call(request))
     try:
-        reservation_id, delay_s, reason = await asyncio.shield(reserving)
+        return await asyncio.shield(reserving)
     except asyncio.CancelledError:
         if reserving.done():
-            release(reserving)  # At once, because the attempt may be about to end.
+            _release(runtime, reserving)  # At once, because the attempt may be about to end.
         else:
-            reserving.add_done_callback(release)
+            reserving.add_done_callback(partial(_release, runtime))
         raise
-    if not reservation_id and wait_s >= (pause_s := max(delay_s, 0.5)):
-        await asyncio.sleep(pause_s)
-        return await open_reservation(runtime, replay, request, wait_s - pause_s)
-    if not reservation_id:
-        replay.note_throttle(error := Throttled(delay_s, reason))
-        raise error
-    return reservation_id
+
+
+def _release(runtime: Runtime, reply: asyncio.Future[tuple[str, float, str]]) -> None:
+    """Close the reservation of a reply that nobody awaits, if it has one."""
+    if reply.cancelled() or reply.exception():
+        return
+    reservation_id, _, _ = reply.result()
+    if reservation_id:
+        settling = asyncio.ensure_future(runtime.call(SettleTokens(reservation_id, Usage(), record=None)))
+        settling.add_done_callback(_ignore_failure)
+
+
+def _ignore_failure(settling: asyncio.Future[None]) -> None:
+    """Keep asyncio from logging it. The end of the attempt closes the reservation anyway."""
+    if not settling.cancelled():
+        settling.exception()
 
 
 class Reservation:

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 from urllib.parse import urlsplit
 
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 
 _PARAMETERS = ("temperature", "top_p", "top_k", "seed", "frequency_penalty", "presence_penalty")
-_PROVIDERS = {"": "openai", "aws": "aws.bedrock", "azure": "azure.ai.openai", "google": "gcp.gen_ai"}
-_PROVIDERS |= {"mistral": "mistral_ai", "x-ai": "x_ai"}
+_PROVIDERS = {
+    "": "openai",
+    "aws": "aws.bedrock",
+    "azure": "azure.ai.openai",
+    "google": "gcp.gen_ai",
+    "mistral": "mistral_ai",
+    "x-ai": "x_ai",
+}
 """Where the conventions differ from the price table. An unknown server is named after the API that it imitates."""
 
 
@@ -19,20 +26,10 @@ def model_span(request: ModelRequest, provider: str, observe: Callable[[], Model
     """Run the block in a client span, and add the response when it ends."""
     from opentelemetry import trace
 
-    url, parameters = urlsplit(request.url), request.parameters
-    attributes = {
-        "gen_ai.operation.name": request.operation,
-        "gen_ai.provider.name": _PROVIDERS.get(provider, provider),
-        "gen_ai.request.model": request.model,
-        "gen_ai.request.max_tokens": request.output_tokens_max,
-        "server.address": url.hostname or "",
-        "server.port": url.port or (443 if url.scheme == "https" else 80),
-        **{f"gen_ai.request.{key}": parameters[key] for key in _PARAMETERS if parameters.get(key) is not None},
-    }
     with trace.get_tracer("worker_agent").start_as_current_span(
         f"{request.operation} {request.model}",
         kind=trace.SpanKind.CLIENT,
-        attributes=attributes,
+        attributes=_request_attributes(request, provider),
         record_exception=False,  # A provider's error may quote the prompt.
         set_status_on_exception=False,
     ) as span:
@@ -43,13 +40,36 @@ def model_span(request: ModelRequest, provider: str, observe: Callable[[], Model
             span.set_status(trace.StatusCode.ERROR)
             raise
         finally:
-            response = observe()
-            if response.usage.tokens:
-                span.set_attribute("gen_ai.usage.input_tokens", int(response.usage.input_tokens))
-                span.set_attribute("gen_ai.usage.cache_read.input_tokens", int(response.usage.cached_tokens))
-                span.set_attribute("gen_ai.usage.output_tokens", int(response.usage.output_tokens))
-            if response.finish_reason:
-                span.set_attribute("gen_ai.response.finish_reasons", [response.finish_reason])
-            for name, value in (("id", response.id), ("model", response.model)):
-                if value:
-                    span.set_attribute(f"gen_ai.response.{name}", value)
+            span.set_attributes(_response_attributes(observe()))
+
+
+def _request_attributes(request: ModelRequest, provider: str) -> dict[str, Any]:
+    url = urlsplit(request.url)
+    attributes = {
+        "gen_ai.operation.name": request.operation,
+        "gen_ai.provider.name": _PROVIDERS.get(provider, provider),
+        "gen_ai.request.model": request.model,
+        "gen_ai.request.max_tokens": request.output_tokens_max,
+        "server.address": url.hostname or "",
+        "server.port": url.port or (443 if url.scheme == "https" else 80),
+    }
+    for name in _PARAMETERS:
+        if request.parameters.get(name) is not None:
+            attributes[f"gen_ai.request.{name}"] = request.parameters[name]
+    return attributes
+
+
+def _response_attributes(response: ModelResponse) -> dict[str, Any]:
+    attributes: dict[str, Any] = {}
+    usage = response.usage
+    if usage.tokens:
+        attributes["gen_ai.usage.input_tokens"] = int(usage.input_tokens)
+        attributes["gen_ai.usage.cache_read.input_tokens"] = int(usage.cached_tokens)
+        attributes["gen_ai.usage.output_tokens"] = int(usage.output_tokens)
+    if response.finish_reason:
+        attributes["gen_ai.response.finish_reasons"] = [response.finish_reason]
+    if response.id:
+        attributes["gen_ai.response.id"] = response.id
+    if response.model:
+        attributes["gen_ai.response.model"] = response.model
+    return attributes
