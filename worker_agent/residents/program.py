@@ -28,7 +28,8 @@ from coordinator.features.blobs.reference import RESIDENT_PREFIX
 from coordinator.features.secrets.model import check_name
 from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
 from worker_agent.residents.connections import LeaseGate, ProgramLog, http_client
-from worker_agent.runtime.llm.proxy import QUOTA_WAIT_S, Proxy
+from worker_agent.runtime.llm.proxy.server import Proxy
+from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
 from worker_agent.runtime.requests import (
     EVICT,
     LEAVE,
@@ -184,13 +185,14 @@ class Program:
             await self._report("stopping")
         await self._files.programs.close()
         if self._proxy:
-            self._proxy.outage = None  # It would be raised in place of the run's own outcome.
+            self._proxy.upstream.outage = None  # It would be raised in place of the run's own outcome.
 
     async def _start(self, stack: AsyncExitStack) -> Child:
         workspace, model = Workspace(self._files.programs), None
         environment = {"PYTHONUNBUFFERED": "1"}  # Otherwise what a Python program prints would not reach the log.
         proxy = self._ctx.llm.proxy(workspace)
-        proxy.quota_wait_s = QUOTA_WAIT_S  # Stopping the program for a short wait would cost more than the wait.
+        # Stopping the program for a short wait would cost more than the wait.
+        proxy.upstream.quota_wait_s = QUOTA_WAIT_S
         await self._files.programs.client()  # This one's ConfigError is fatal.
         try:
             self._proxy = await stack.enter_async_context(proxy)
@@ -328,8 +330,8 @@ class Program:
                 raise ResidentError(f"resident {self._resident.name} crashed in this turn: {self._crash}") from None
             if isinstance(error, TaskCancelled):  # The lease has ended, which is no fault of the turn.
                 raise NeedsResident(self._resident.name) from None
-            if proxy and proxy.outage:
-                raise Outage(str(proxy.outage), proxy.outage.delay_s) from error
+            if proxy and proxy.upstream.outage:
+                raise Outage(str(proxy.upstream.outage), proxy.upstream.outage.delay_s) from error
             if isinstance(error, self._httpx.TransportError):  # It must not be taken for a provider's outage.
                 raise ResidentError(
                     f"the connection to resident {self._resident.name} broke ({error!r}); "

@@ -36,7 +36,7 @@ from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
-from worker_agent.runtime.llm.proxy import BlockingProxy, Proxy
+from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
@@ -165,17 +165,19 @@ class Llm:
         models: Sequence[str] = (),
         extra_fields: Sequence[str] = (),
     ) -> Proxy:
-        """Serve an OpenAI-compatible endpoint on loopback during an `async with` block, for an external program.
+        """Serve the APIs of OpenAI and Anthropic on loopback during an `async with` block, for an external program.
 
         Give the program `env=proxy.environment`, or the proxy's `base_url` and `api_key`. Its calls are charged to this
         task's user, and it never sees the real key. They are not steps.
 
         Args:
             workspace: Serve inside this workspace's sandbox. Without it, serve the handler's own subprocesses.
-            models: The models that it may call; by default only `llm.model`.
+            models: The models that it may call; by default only `llm.model`. For Anthropic's API, pass
+                "anthropic:NAME". The program sends the name without the prefix.
             extra_fields: Further request fields that it may send, such as a server's own sampling options.
 
         Raises:
+            ConfigError: The worker has no key for a model's provider, or that provider is Google.
             ModelError: The provider was unavailable for the program's last call.
             Throttled: The quota requires a wait. The block is cancelled first.
             QuotaTooSmall: A limit can never allow one of the calls.

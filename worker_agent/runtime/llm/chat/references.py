@@ -10,7 +10,7 @@ import logging
 from typing import Any
 
 from worker_agent.errors import UserFacingError
-from worker_agent.runtime.llm.proxy_rules import find_reference
+from worker_agent.runtime.llm.proxy.openai_rules import find_reference
 
 LEFT_OUT = "[A linked file is left out here.]"
 _log = logging.getLogger("task")

@@ -10,14 +10,16 @@ import aiohttp
 import openai
 import pytest
 
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import TaskCancelled
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, HeldStream, Provider, failure
 from worker_agent import Throttled, current_context
-from worker_agent.runtime.llm.proxy import Proxy
+from worker_agent.runtime.llm.proxy.server import Proxy
 
-CHAT = {"model": "gpt-5.2", "messages": [HI]}
-RESPOND = {"model": "gpt-5.2", "input": "hi"}
+MODEL = LlmSettings().model
+CHAT = {"model": MODEL, "messages": [HI]}
+RESPOND = {"model": MODEL, "input": "hi"}
 
 
 async def post(proxy: Proxy, body: object, path: str = "chat/completions", key: str = "") -> tuple[int, str]:
@@ -30,8 +32,8 @@ async def test_calls_are_charged_once_and_the_key_ends_with_the_block(tasks: Tas
     async def handler() -> None:
         llm = current_context().llm
         async with llm.proxy() as proxy, openai.AsyncOpenAI(base_url=proxy.base_url, api_key=proxy.api_key) as client:
-            assert [each.id async for each in client.models.list()] == ["gpt-5.2"]
-            reply = await client.chat.completions.create(model="gpt-5.2", messages=[HI])
+            assert [each.id async for each in client.models.list()] == [MODEL]
+            reply = await client.chat.completions.create(model=MODEL, messages=[HI])
             assert reply.choices[0].message.content == "HI"
             assert "usage" not in (await post(proxy, CHAT | {"stream": True}))[1]
             assert "usage" in (await post(proxy, CHAT | {"stream": True, "stream_options": {"include_usage": True}}))[1]
@@ -62,7 +64,7 @@ async def test_forbidden_requests_never_reach_the_provider(tasks: Tasks, provide
     chats: list[dict[str, Any]] = [
         *({"max_tokens": each} for each in (1e6, "9999", -1, 0, True, 10**30)),
         *({"n": each} for each in (2.0, "2", -1)),
-        *({"model": each} for each in ("gpt-5.2-pro", None, ["gpt-5.2"])),
+        *({"model": each} for each in (f"{MODEL}-pro", None, [MODEL])),
         *({name: "x"} for name in ("service_tier", "n_predict", "web_search_options", "Model", "store", "stream")),
         {"messages": parts({"type": "file", "file": {"file_id": "file-1"}})},
         {"messages": parts({"type": "image_url", "image_url": {"url": "file:///etc/passwd"}})},
@@ -94,7 +96,7 @@ async def test_disconnecting_before_the_usage_saves_nothing(
     tasks: Tasks, provider: Provider, provider_ends: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     provider.script.append(stream := HeldStream())
-    monkeypatch.setattr("worker_agent.runtime.llm.proxy.DRAIN_S", 60 if provider_ends else 0.01)
+    monkeypatch.setattr("worker_agent.runtime.llm.proxy.server.DRAIN_S", 60 if provider_ends else 0.01)
 
     async def handler() -> None:
         async with current_context().llm.proxy() as proxy:
@@ -183,8 +185,8 @@ async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, stat
 
 
 async def test_connections_and_values_are_limited(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("worker_agent.runtime.llm.proxy.CONNECTIONS_MAX", 1)
-    monkeypatch.setattr("worker_agent.runtime.llm.proxy.REQUEST_ITEMS_MAX", 100)
+    monkeypatch.setattr("worker_agent.runtime.llm.proxy.server.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("worker_agent.runtime.llm.proxy.server.REQUEST_ITEMS_MAX", 100)
 
     async def handler() -> None:
         async with current_context().llm.proxy() as proxy:

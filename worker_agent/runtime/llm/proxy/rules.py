@@ -1,0 +1,64 @@
+"""Check and complete the fields of a request, whatever its API. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from worker_agent.runtime.llm.formats import LIMIT_NAMES, describe
+from worker_agent.runtime.llm.proxy.checks import Json, refuse
+from worker_agent.runtime.llm.proxy.routes import Route
+from worker_agent.runtime.metering.call import CallRefused, ModelRequest
+
+OUTPUT_TOKENS_MAX = 400_000
+"""For all replies to one request, and so the most by which a program can overdraw. Models allow up to 384,000."""
+
+
+def check(route: Route, body: object, extra_fields: Collection[str]) -> Json:
+    """Return a request's fields without those that are null. Raises CallRefused."""
+    if not isinstance(body, dict):
+        raise CallRefused("the request is not a JSON object")
+    fields = {name: value for name, value in body.items() if value is not None}
+    for name in fields:
+        if name not in route.fields and name not in extra_fields:
+            refuse(f"the field {name!r:.80}", "leave it out")
+    if type(fields.get("stream", False)) is not bool:
+        raise CallRefused("stream must be a boolean")
+    if route.check:
+        route.check(fields)
+    return fields
+
+
+def complete(route: Route, fields: Json, *, reply_tokens: int, is_openai_model: bool) -> Json:
+    """Return the request to send: its reply is bounded, counted, and not stored by the provider."""
+    body = dict(fields)
+    match route.api:
+        case "chat/completions":
+            # OpenAI's models refuse the old name of the limit, and some other servers ignore the new one.
+            limit_name = "max_completion_tokens" if is_openai_model else "max_tokens"
+            if body.get("stream"):
+                body["stream_options"] = body.get("stream_options", {}) | {"include_usage": True}
+        case "responses":
+            limit_name = "max_output_tokens"
+            body["store"] = False
+        case "messages":
+            limit_name = "max_tokens"
+        case _:  # It has no reply.
+            return body
+    if body.keys().isdisjoint(LIMIT_NAMES):
+        body[limit_name] = reply_tokens
+    return body
+
+
+def describe_untrusted(route: Route, url: str, body: Json) -> ModelRequest:
+    """Describe a completed request for the meter. Raises CallRefused.
+
+    It reserves its whole limit. With the usual 4,096 tokens, a program could start eight calls on the last 40,000 of a
+    budget, and let each write 128,000. This way, a call that might overdraw makes the next one wait for its end. The
+    first still starts, because only its prompt must fit.
+    """
+    request = describe(route.api, url, body, reply_tokens=0)
+    if request.output_tokens_max > OUTPUT_TOKENS_MAX:
+        asked = f"asking for {request.output_tokens_max:,} tokens"
+        refuse(asked, f"keep the limit, times n, within {OUTPUT_TOKENS_MAX:,}")
+    return replace(request, output_tokens_reserved=request.output_tokens_max)
