@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec import structs
 
@@ -20,11 +20,31 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.features.quotas.model import USD_DIGITS
 from coordinator.features.tasks.model import CLASSES
 from coordinator.features.tasks.model_calls import ModelCall
-from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.quotas.rates import Rates
 from worker_agent.runtime.requests import ReserveTokens
 
 T = TypeVar("T")
 REALLOCATE_S = 0.2
+
+
+class Ledger(Protocol):
+    """The part of `InstanceQuotas` that an attempt uses."""
+
+    @property
+    def rates(self) -> Rates: ...
+
+    @property
+    def overdrawn(self) -> MutableMapping[tuple[str, str], ReserveTokens]: ...
+
+    async def allocate(self, request: ReserveQuota, priority: str) -> str: ...
+
+    def release(self, allocation_id: str) -> None: ...
+
+    async def reserve_tokens(self, request: ReserveQuota, tokens: float, cost_usd: float | None) -> str: ...
+
+    def report(self, reservation_id: str, usage: Usage) -> None: ...
+
+    def settle(self, reservation_id: str, usage: Usage) -> None: ...
 
 
 class _OpenCall(NamedTuple):
@@ -39,7 +59,7 @@ class AttemptQuotas:
 
     def __init__(
         self,
-        instance: InstanceQuotas,
+        instance: Ledger,
         assignment: TaskAssignment,
         grant: Callable[[], bytes],
         on_call: Callable[[JournalEntry], None],

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from cachetools import LRUCache
 
@@ -32,6 +33,14 @@ class _User:
     buckets: Buckets = field(default_factory=Buckets)
     unreported: Counter[str] = field(default_factory=Counter)
     is_reporting: bool = False
+
+
+class Rates(Protocol):
+    """The part of `UserRates` that an attempt uses."""
+
+    def buckets(self, user: str) -> Buckets: ...
+
+    def add(self, user: str, amounts: Mapping[str, float], grant: bytes) -> None: ...
 
 
 class UserRates:

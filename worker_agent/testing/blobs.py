@@ -10,11 +10,8 @@ from typing import assert_never
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from worker_agent.runtime.requests import (
-    BlobRequest,
     FinishBlob,
-    ListBlobs,
     OpenBlob,
-    ReadBlobPart,
     Response,
     WriteBlobPart,
 )
@@ -45,8 +42,8 @@ class MemoryBlobs:
         """See `BlobStore`."""
         return self._parts[blob_id, index]
 
-    async def serve(self, request: BlobRequest, user: str) -> Response:
-        """Perform a request of a task that runs for `user`."""
+    async def serve(self, request: OpenBlob | WriteBlobPart | FinishBlob) -> Response:
+        """Perform an upload of a replay, which has no executor."""
         match request:
             case OpenBlob(_, digest):
                 return request.respond(await self.open(digest))
@@ -56,11 +53,6 @@ class MemoryBlobs:
             case FinishBlob(_, blob_id, size_bytes):
                 await self.finish(Reference(blob_id, size_bytes))
                 return request.respond(None)
-            case ReadBlobPart(_, blob_id, index):
-                return request.respond(base64.b64encode(await self.read_part(blob_id, index)).decode())
-            case ListBlobs(_, prefix):
-                named = sorted(self.named[user].items())
-                return request.respond(({name: len(data) for name, data in named if name.startswith(prefix)}, ""))
             case _:
                 assert_never(request)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context as Variables
 from dataclasses import replace
 from random import Random
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import (
@@ -42,13 +42,14 @@ from worker_agent.data.state.writes import PendingWrite
 from worker_agent.data.storage.interface import Reader
 from worker_agent.sdk.app import App
 from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
-from worker_agent.tasks.executor.waiting import Waiter
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Jobs
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
+from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.tasks.owner.scheduler import Scheduler
 from worker_agent.tasks.owner.schedules import names_of
 from worker_agent.tasks.owner.store.home import Home
@@ -61,6 +62,7 @@ from worker_agent.testing.state import StateView
 
 FOREVER_S = 1e12
 SLOTS = 1_000_000
+RESIDENT_MEMORY_MB = 1 << 31
 BUSY_S = 1.0
 """How long `settle` waits in real time for a task that has one branch waiting and another running."""
 QUIET_ITERATIONS = 3
@@ -69,28 +71,19 @@ DRAIN_ROUNDS_MAX = 20
 """Bounds `drain`, because another task may keep the owner busy forever."""
 
 
-class Running(Protocol):
-    """An attempt whose handler has not ended."""
-
-    waiter: Waiter
-    task: asyncio.Task[None]
-
-    def fail(self, error: BaseException) -> None:
-        """Stop it, and make its task a dead letter."""
-
-
 class MemoryCluster:
     """An owner and an instance in one process. It also implements the owner's `jobs.Cluster`.
 
-    The `start` callback runs an attempt, which stays in `running` until it ends.
+    The `start` callback returns the attempt for an assignment, which stays in `running` until it ends.
     """
 
-    def __init__(self, app: App, config: ClusterConfig, start: Callable[[Held], Listener]) -> None:
+    def __init__(self, app: App, config: ClusterConfig, start: Callable[[Held], ExecutorAttempt]) -> None:
         self.clock = ManualClock(wall_ms=time.time_ns() // 1_000_000)
         self.shard, self.blobs = MemoryShard(), MemoryBlobs()
         self.state = StateView(self.shard, self.blobs, config.state)
-        self.running: dict[Held, Running] = {}
-        self.holder = Holder(self.clock, Random(), FOREVER_S, FOREVER_S, start)
+        self.running: dict[Held, ExecutorAttempt] = {}
+        self.holder = Holder(self.clock, Random(), FOREVER_S, FOREVER_S, self._run)
+        self._start = start
         self._app = app
         self._loops = {job.task: loop_to_proto(job) for job in config.cron.jobs if job.fan_out}
         keys = ClusterKeys()
@@ -124,9 +117,19 @@ class MemoryCluster:
         self.driver.apply(
             self._node.set_catalog, Catalog(tasks=tasks, pipelines=self._app.pipelines, loops=self._loops)
         )
-        status = InstanceStatus(slots=SLOTS, health="healthy", weight=1, resident_room_mb=1 << 31)
+        status = InstanceStatus(slots=SLOTS, health="healthy", weight=1, resident_room_mb=RESIDENT_MEMORY_MB)
         for pool in {each.pool for each in tasks.values()}:
             self.holder.offer(PoolOffer(pool=pool, task_names=tasks, status=status), slots)
+
+    def _run(self, held: Held) -> Listener:
+        attempt = self._start(held)
+        self.running[held] = attempt
+        attempt.task.add_done_callback(lambda _: self._on_attempt_end(held))
+        return attempt.link
+
+    def _on_attempt_end(self, held: Held) -> None:
+        del self.running[held]
+        self.note_change()
 
     def _wake(self) -> None:
         self._changes += 1
@@ -141,6 +144,7 @@ class MemoryCluster:
             self.driver.apply(self._node.on_frame, self._instance, sent)
         while received := self._instance.take_frame():
             self.holder.on_frame(self._stream, received)
+        self.note_change()
 
     def _on_submit(self, writes: Sequence[PendingWrite]) -> None:
         self.note_change()
@@ -162,6 +166,10 @@ class MemoryCluster:
         """Return a task, or the current stage of a pipeline item. Raises TaskNotFound."""
         home, row = self.owner.find(task_id)
         return home, self.owner.table.current(home, row)
+
+    def recheck(self, task_id: str) -> None:
+        """Make the owner look for a cycle in what a task waits for."""
+        self.driver.start_job(Recheck(self.owner.shard, [task_id]))
 
     def children(self) -> dict[str, tuple[str, dict[str, Any], str]]:
         """Return the name, arguments and user of each child task by id, oldest first."""

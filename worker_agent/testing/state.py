@@ -70,6 +70,10 @@ class StateView:
             self._shard.write(user, cast(writes.Accept, verdict).rows)
             self._stored[user][key] = deepcopy(value)
 
+    def has_blob(self, user: str, blob_id: str) -> bool:
+        """Return whether a user has a complete blob."""
+        return HEAD + blob_id in self._shard.rows[user]
+
     def add_blob(self, user: str, stored: str | None) -> None:
         """Let a user's rows hold a value, if it is a reference."""
         if reference := parse_reference(stored or ""):

@@ -45,17 +45,25 @@ from coordinator.features.tasks.router import task_result
 from coordinator.features.tasks.waits import new_signal, set_sender
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.model import PAGE_EVENTS_MAX, turn_submission
-from worker_agent.handler.runner import Runner
+from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.runtime.cache.tuning import CacheTuning
+from worker_agent.runtime.requests import Wait
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
-from worker_agent.tasks.executor.holder import Held, Listener
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
+from worker_agent.tasks.executor.attempt.state import Services
+from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.residents import Residents
+from worker_agent.tasks.executor.waiting import FREE_ENTRIES
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
-from worker_agent.testing.attempt import MemoryAttempt
-from worker_agent.testing.cluster import MemoryCluster
+from worker_agent.telemetry.recorded import RecordedMetrics
+from worker_agent.testing.cluster import FOREVER_S, RESIDENT_MEMORY_MB, SLOTS, MemoryCluster
+from worker_agent.testing.process.local import LocalProcess
+from worker_agent.testing.process.transport import Transport
+from worker_agent.testing.services import MemoryBlobRouter, MemoryLedger, MemoryVersions
 from worker_agent.testing.stand_in.model import StandInModel
 from worker_agent.testing.stand_in.redirect import redirected_to
 from worker_agent.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookRequest
@@ -78,7 +86,7 @@ class AppTester:
     With a `model`, the model calls of `ctx.llm` and of other clients go to that stand-in during `async with`.
     """
 
-    _cluster_type, _attempt_type = MemoryCluster, MemoryAttempt
+    _cluster_type = MemoryCluster
 
     def __init__(
         self, app: App, config: ClusterConfig | None = None, *, replay: bool = True, model: StandInModel | None = None
@@ -94,13 +102,11 @@ class AppTester:
             config = replace(config, llm=replace(config.llm, base_url="", api_key="", api_key_file=""))
         self._settings = SdkSettings.from_config(config, directory)
         self._runner = Runner(app, self._settings)
-        self._sandboxes = Sandboxes(self._settings.sandbox)
         self._cluster = self._cluster_type(app, config, self._start_attempt)
         self._ids: dict[str, str] = {}
         """The ids of the tasks that the test has named."""
         self._errors: dict[str, BaseException] = {}
         """What the handler of each dead letter has raised."""
-        self._running_s: defaultdict[str, float] = defaultdict(float)
         self._output: dict[tuple[str, int], Any] = {}
         self.state = self._cluster.state.values
         """Committed values by user and key; a log is a list. Tests may change them."""
@@ -117,6 +123,20 @@ class AppTester:
         """The model calls of all tasks, with their prompts, replies, tokens and cost."""
         self.token_budgets: dict[str, float] = {}
         """Optional limits on `tokens_used`. Beyond them, `ctx.quota.reserve` raises Throttled."""
+        clock = self._cluster.clock
+        self._services = Services(
+            holder=self._cluster.holder,
+            clock=clock,
+            supervisor=LocalProcess(app, self._runner, connect=self._connect, errors=self._errors, rehearses=replay),
+            router=MemoryBlobRouter(self._cluster.blobs, self._cluster.state),
+            cache=MemoryVersions(self),
+            settings=config.tasks,
+            quotas=MemoryLedger(self),
+            sandboxes=Sandboxes(self._settings.sandbox),
+            residents=Residents(RESIDENT_MEMORY_MB, starts_max=SLOTS, clock=clock, on_change=lambda: None),
+            recorded=RecordedMetrics(clock.monotonic()),
+            in_memory_s=self._in_memory_s,
+        )
 
     @property
     def children(self) -> dict[str, tuple[str, dict[str, Any], str]]:
@@ -416,14 +436,30 @@ class AppTester:
             raise error from self._errors.get(task.id)
         return (decode or json.loads)(text)
 
-    def _start_attempt(self, held: Held) -> Listener:
+    def _start_attempt(self, held: Held) -> ExecutorAttempt:
         self._errors.pop(held.assignment.task_id, None)
-        return self._attempt_type(self, held).link
+        return ExecutorAttempt(held, self._services)
+
+    def _connect(self, attempt: ExecutorAttempt) -> Transport:
+        return Transport(attempt, self._cluster, self)
+
+    def _in_memory_s(self, wait: Wait, entries: int, idle_attempts: int) -> float:
+        """Suspend a wait at once or never, because the executor would count its time in memory on the real clock."""
+        if wait.activity in ("running", "held"):
+            return math.inf
+        is_replayed = self._replays and wait.activity == "committed" and entries <= FREE_ENTRIES
+        return 0 if is_replayed else FOREVER_S
+
+    def _fail(self, attempt: ExecutorAttempt, reason: str) -> None:
+        """Stop an attempt, and make its task a dead letter."""
+        error = TaskCancelled(reason)
+        self._errors.setdefault(attempt.link.assignment.task_id, error)
+        attempt.stop(task_pb2.ATTEMPT_OUTCOME_REJECTED, describe_error(error))
 
     async def _stop(self, selects: Callable[[str], bool], reason: str) -> None:
         """Fail the running attempts of some tasks, and wait until their handlers have ended."""
         attempts = [each for held, each in self._cluster.running.items() if selects(held.assignment.task_id)]
         for attempt in attempts:
-            attempt.fail(TaskCancelled(reason))
+            self._fail(attempt, reason)
         await asyncio.gather(*(each.task for each in attempts), return_exceptions=True)
         await self._cluster.drain()

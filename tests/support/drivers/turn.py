@@ -25,12 +25,12 @@ async def run_turn(handler: Callable[..., Any]) -> Any:
 
 
 def journal(tester: AppTester, task_id: str, log: str = "steps") -> list[JournalEntry]:
-    """Return one of a task's logs."""
+    """Return one of a task's logs, without the records of model calls, which only people read."""
     entries: list[JournalEntry] = []
     queries = tester._cluster.owner.queries
     while page := queries.read_journal(*tester._find(task_id), log=log, after=len(entries)).entries:
         entries += page
-    return entries
+    return [entry for entry in entries if entry.kind != "call"]
 
 
 def attempts(tester: AppTester, task_id: str) -> int:

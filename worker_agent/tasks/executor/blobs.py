@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 import base64
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import TypeVar, assert_never
+from typing import Protocol, TypeVar, assert_never
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
+from coordinator.api.v1.task_pb2 import TaskCredential
 from coordinator.common.model.errors import CoordinatorError, UserErased
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.blobs.client import PAGE_NAMES
 from coordinator.features.blobs.reference import Reference, split_reference
-from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import sha256
 from worker_agent.runtime.requests import (
     BlobRequest,
@@ -36,10 +36,34 @@ Stored = TypeVar("Stored", str, str | None)
 RETRY_S = 0.2
 
 
+class UserBlobs(Protocol):
+    """The part of `RemoteBlobs` that an attempt uses."""
+
+    async def open_as(self, blob_id: str, holder: BlobHolder | None, generation: int | None) -> bool: ...
+
+    async def hold(self, reference: Reference, holder: BlobHolder | None) -> None: ...
+
+    async def write_part(self, blob_id: str, index: int, data: bytes) -> None: ...
+
+    async def finish(self, reference: Reference, links: Iterable[str]) -> None: ...
+
+    async def read_part(self, blob_id: str, index: int) -> bytes: ...
+
+    async def list_page(self, prefix: str, from_name: str, limit: int) -> tuple[dict[str, Reference], str]: ...
+
+
+class BlobRouter(Protocol):
+    """The part of `TaskRouter` that an attempt uses."""
+
+    def on_behalf_of(self, credential: Callable[[], TaskCredential]) -> BlobRouter: ...
+
+    def blobs(self, user: str) -> UserBlobs: ...
+
+
 class AttemptBlobs:
     """The blob access of one attempt. Calls are retried through cluster outages until the attempt ends."""
 
-    def __init__(self, blobs_of: Callable[[str], RemoteBlobs], task_id: str, user: str, *, holds: bool) -> None:
+    def __init__(self, blobs_of: Callable[[str], UserBlobs], task_id: str, user: str, *, holds: bool) -> None:
         """Without `holds`, a blob must get another holder soon. A resident's task would keep all its checkpoints."""
         self._holds = holds
         self._blobs_of = blobs_of
@@ -76,7 +100,7 @@ class AttemptBlobs:
             await _retry(partial(store.hold, reference, self._holder(is_temporary=True)))
         return stored
 
-    async def _open(self, store: RemoteBlobs, request: OpenBlob) -> tuple[str, bool]:
+    async def _open(self, store: UserBlobs, request: OpenBlob) -> tuple[str, bool]:
         """Return the id of the blob to write, and whether it is already complete."""
         if request.digest:  # A retry or a replay finds what this task has uploaded before.
             blob_id = sha256(f"{self._task_id}/{request.digest}".encode())[:32]

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, WriteRequest
@@ -39,6 +39,17 @@ class _Place(NamedTuple):
     user: str
     """A system key."""
     key: str
+
+
+class Versions(Protocol):
+    """The part of `CacheVersions` that an attempt uses."""
+
+    @property
+    def tuning(self) -> CacheTuning: ...
+
+    async def read(self, key: str, task: TaskAssignment, grant: bytes) -> int | None: ...
+
+    async def invalidate(self, key: str, task: TaskAssignment, grant: bytes) -> int: ...
 
 
 class CacheVersions:

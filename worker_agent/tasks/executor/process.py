@@ -32,6 +32,7 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity
 from worker_agent.handler.commands import (
     SPARE_ARGUMENT,
+    AnnounceMessage,
     Cancel,
     Close,
     CodeSnapshot,
@@ -164,6 +165,24 @@ class _OutputTail:
         if chars > len(self._text):
             lines.insert(0, f"[{chars - len(self._text)} characters of the process's output dropped]")
         return lines
+
+
+class AttemptProcess(Protocol):
+    """The part of `HandlerProcess` that an attempt uses. `AppTester` has one that runs handlers in its own process."""
+
+    app_version: str
+    temporary: str
+    exit_reason: str
+    retired: asyncio.Event
+
+    @property
+    def is_disconnected(self) -> bool: ...
+
+    async def run(self, attempt: RunningAttempt, invocation: Invocation) -> RunResult: ...
+
+    def call(self, command: AnnounceMessage) -> asyncio.Future[Any]: ...
+
+    async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]: ...
 
 
 class HandlerProcess:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from coordinator.common.model import Clock
 from worker_agent.quotas.instance import InstanceFull
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.process import AttemptProcess
 
 WARM_S_MIN = 2.0
 """A resident is not evicted this soon after its start or a turn. The turn that has woken it may be on its way."""
@@ -38,7 +38,7 @@ class MemoryReservation:
     """When it last reported its state."""
     is_evicted: bool = False
     """It has been asked to sleep, and has not refused."""
-    process: HandlerProcess | None = None
+    process: AttemptProcess | None = None
     expected: set[object] = field(default_factory=set)
     """The running attempts that have come for it since its last turn began. If it were evicted meanwhile, handlers that
     are slow to reach their turns would evict each other's residents forever."""

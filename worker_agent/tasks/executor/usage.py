@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from coordinator.common.model import Clock
 from coordinator.features.quotas.model import AMOUNT_MAX, MEASURED
-from worker_agent.quotas.rates import UserRates
+from worker_agent.quotas.rates import Rates
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 PAUSE_S_MAX = 0.25
@@ -24,7 +24,7 @@ class AttemptUsage:
         self,
         *,
         user: str,
-        rates: UserRates,
+        rates: Rates,
         recorded: RecordedMetrics,
         clock: Clock,
         grant: Callable[[], bytes],

@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from copy import copy
 from dataclasses import replace
 from functools import cached_property
-from typing import cast
+from typing import Any, cast
 
-from coordinator.api.v1.dispatch_pb2 import AttemptWrite
-from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.api.v1.task_pb2 import TaskSubmission, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import TaskCancelled
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.waits import new_signal
 from coordinator.features.threads.model import turn_submission
-from worker_agent.runtime.requests import Changes, JournalEntry, Response, Result, RuntimeRequest, SendSignal
+from worker_agent.runtime.requests import Changes, JournalEntry, Result, RuntimeRequest, SendSignal, Wait
 from worker_agent.sdk.app import App
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.testing import AppTester
-from worker_agent.testing.attempt import MemoryAttempt
 from worker_agent.testing.cluster import MemoryCluster
+from worker_agent.testing.process.transport import Transport
 
 
 async def run_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter) -> None:
@@ -59,51 +59,68 @@ class _Cluster(MemoryCluster):
             submission.is_check = True
 
 
-class _ForegroundAttempt(MemoryAttempt):
-    tester: _Foreground
-    cluster: _Cluster
+class _ForegroundTransport(Transport):
+    """Prints the output, asks the person for signals, and starts a child once it is awaited."""
 
-    async def _serve(self, request: RuntimeRequest) -> Response:
-        cluster = self.cluster
-        if isinstance(request, Result | SendSignal) and (child := cluster.unawaited.pop(request.task_id, None)):
-            cluster.driver.apply(cluster.owner.accept, child)
-        return await super()._serve(request)
+    _test: _Foreground
+    _cluster: _Cluster
 
-    async def _commit_write(self, changes: Changes, entries: list[JournalEntry]) -> AttemptWrite:
-        for name in filter(changes.schedules.get, changes.schedules):
-            self.tester.printer.note(f"schedule {name} would run in a cluster")
-        return await super()._commit_write(replace(changes, schedules={}, children={}), entries)
+    async def serve(self, request: RuntimeRequest) -> Any:
+        cluster = self._cluster
+        if isinstance(request, Result | SendSignal) and request.task_id in cluster.unawaited:
+            cluster.driver.apply(cluster.owner.accept, cluster.unawaited.pop(request.task_id))
+        elif isinstance(request, Wait):
+            asyncio.get_running_loop().call_soon(self._ask_for_signal)  # By then, the wait has begun or is over.
+        return await super().serve(request)
 
-    def _note(self, entry: JournalEntry) -> None:
-        super()._note(entry)
+    async def prepare_commit(self, changes: Changes) -> Changes:
+        for name, definition in changes.schedules.items():
+            if definition:
+                self._test.printer.note(f"schedule {name} would run in a cluster")
+        return await super().prepare_commit(replace(changes, schedules={}, children={}))
+
+    def note_output(self, entry: JournalEntry) -> None:
+        super().note_output(entry)
         if entry.kind == "output":
-            self.tester.printer.show(json.loads(entry.value))
-        elif entry.kind == "retraction":
-            self.tester.printer.retract()
+            self._test.printer.show(json.loads(entry.value))
+        else:
+            self._test.printer.retract()
 
-    def _on_wait_change(self) -> None:
-        super()._on_wait_change()
-        cluster, wait = self.cluster, self.waiter.current_wait()
-        for name in wait.signals if wait and self.waiter.is_idle else ():
+    def _ask_for_signal(self) -> None:
+        """Ask for each signal that the handler waits for, until the person gives one."""
+        wait = self._attempt.waiter.current_wait()
+        if wait is None or not self._attempt.waiter.is_idle:
+            return
+        for name in wait.signals:
             try:
-                value = self.tester.printer.ask(self.invocation.name, name)
+                value = self._test.printer.ask(self._assignment.name, name)
             except EOFError:
-                self.fail(TaskCancelled(f"the input ended while the task was waiting for {name}"))
+                self._test._fail(self._attempt, f"the input ended while the task was waiting for {name}")
                 return
             if value:
                 signal = new_signal(name, json.loads(value))
-                signal.sender = (
-                    next((rule.split()[1] for rule in wait.senders if rule.split()[0] == name), "") if wait else ""
-                )
-                cluster.driver.apply(cluster.owner.signal, *cluster.find(self.invocation.task_id), signal)
+                signal.sender = _allowed_sender(wait, name)
+                home, row = self._cluster.find(self._assignment.task_id)
+                self._cluster.driver.apply(self._cluster.owner.signal, home, row, signal)
                 return
+
+
+def _allowed_sender(wait: WakeCondition, name: str) -> str:
+    for rule in wait.senders:
+        signal, _, sender = rule.partition(" ")
+        if signal == name:
+            return sender
+    return ""
 
 
 class _Foreground(AppTester):
     """Starts nothing in the background. Skipping a day's wait would otherwise pay for 48 heartbeats."""
 
-    _cluster_type, _attempt_type = _Cluster, _ForegroundAttempt
+    _cluster_type = _Cluster
 
     def __init__(self, app: App, config: ClusterConfig, printer: ReplyPrinter) -> None:
         super().__init__(app, config, replay=False)  # A replay would reach each breakpoint twice.
         self.printer = printer
+
+    def _connect(self, attempt: ExecutorAttempt) -> Transport:
+        return _ForegroundTransport(attempt, self._cluster, self)

@@ -214,7 +214,7 @@ class _Recording:
                         messages |= json.loads(await load_value(TaskBlobs(self), entry.value))["messages"]
                 return [(each, messages[each]) for each in recorded_ids]
             case requests.OpenBlob() | requests.WriteBlobPart() | requests.FinishBlob():
-                return await self._uploads.serve(request, self._task.user)
+                return await self._uploads.serve(request)
             case requests.ReadBlobPart(user, blob_id, index):
                 return base64.b64encode(await self._read_part(user, blob_id, index)).decode()
             case requests.Wait("running"):  # Another branch has not reached its end yet.

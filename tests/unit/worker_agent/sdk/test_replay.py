@@ -24,7 +24,7 @@ from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.requests import Append, StartStep
 from worker_agent.testing import AppTester
-from worker_agent.testing.attempt import MemoryAttempt
+from worker_agent.testing.process.transport import Transport
 
 BINARY = b"\xfb\xff\xfe"
 
@@ -355,7 +355,7 @@ async def test_a_write_in_a_step_fails_the_task_even_if_the_error_is_caught(writ
 
 async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[int] = []
-    original = MemoryAttempt._serve
+    original = Transport.serve
 
     async def fenced(self: Any, request: Any) -> Any:
         if isinstance(request, StartStep) and calls:
@@ -367,7 +367,7 @@ async def test_an_attempt_that_lost_its_lease_starts_no_step(monkeypatch: pytest
             with contextlib.suppress(TaskCancelled):
                 await ctx.step("s", calls.append, number)
 
-    monkeypatch.setattr(MemoryAttempt, "_serve", fenced)
+    monkeypatch.setattr(Transport, "serve", fenced)
     with pytest.raises(TaskCancelled):
         await run(serve(handler))
     assert calls == [0]
@@ -378,7 +378,7 @@ async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
     monkeypatch: pytest.MonkeyPatch, delay: str, expected: int
 ) -> None:
     checks: list[StartStep] = []
-    original = MemoryAttempt._serve
+    original = Transport.serve
 
     async def like_a_worker(self: Any, request: Any) -> Any:
         reply = await original(self, request)
@@ -397,7 +397,7 @@ async def test_only_a_fresh_reply_to_an_append_replaces_the_lease_check(
 
     monkeypatch.setattr("worker_agent.runtime.replay.writer.APPEND_REPLY_S_MAX", 0 if delay == "reply" else 1e9)
     monkeypatch.setattr("worker_agent.runtime.replay.writer.LEASE_CHECK_S", 0 if delay == "computing" else 1e9)
-    monkeypatch.setattr(MemoryAttempt, "_serve", like_a_worker)
+    monkeypatch.setattr(Transport, "serve", like_a_worker)
     await run(serve(handler))
     assert len(checks) == expected
 

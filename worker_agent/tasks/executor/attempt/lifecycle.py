@@ -39,7 +39,7 @@ from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
 from worker_agent.tasks.executor.holder import Held
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.process import AttemptProcess
 from worker_agent.tasks.executor.usage import AttemptUsage
 from worker_agent.tasks.executor.waiting import TimeLimit
 
@@ -193,7 +193,7 @@ class ExecutorAttempt:
             self._is_cancellable = False
             self._quotas.close()
 
-    async def _acquire_process(self) -> HandlerProcess:
+    async def _acquire_process(self) -> AttemptProcess:
         """Wait for the attempt's quotas or memory, and return the process in which to run it."""
         assignment = self._assignment
         if self.resident:
@@ -212,7 +212,7 @@ class ExecutorAttempt:
             return await self._services.supervisor.pick_isolated(self.user)
         return await self._services.supervisor.pick(assignment.pool)
 
-    async def _call_handler(self, process: HandlerProcess) -> Ending:
+    async def _call_handler(self, process: AttemptProcess) -> Ending:
         state = self._state
         self._limit.start()
         state.process = process

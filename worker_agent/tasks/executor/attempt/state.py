@@ -5,39 +5,51 @@ Invariant: an attempt only moves forward. Once `process`, `stopped` or `has_ende
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.common.model import Clock
-from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.quotas.attempt import Ledger
+from worker_agent.runtime.requests import Wait
 from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.sandbox.service import Sandboxes
-from worker_agent.tasks.executor.cache_versions import CacheVersions
+from worker_agent.tasks.executor.blobs import BlobRouter
+from worker_agent.tasks.executor.cache_versions import Versions
 from worker_agent.tasks.executor.holder import Held, Holder
-from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.executor.process import AttemptProcess
 from worker_agent.tasks.executor.residents import MemoryReservation, Residents
-from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
+from worker_agent.tasks.executor.waiting import in_memory_s
 from worker_agent.telemetry.recorded import RecordedMetrics
+
+
+class Processes(Protocol):
+    """The part of `Supervisor` that an attempt uses."""
+
+    async def pick(self, pool: str) -> AttemptProcess: ...
+
+    async def pick_isolated(self, user: str) -> AttemptProcess: ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class Services:
-    """What all attempts of an instance share."""
+    """What all attempts of an instance share. `AppTester` implements the protocols among these in memory."""
 
     holder: Holder
     clock: Clock
-    supervisor: Supervisor
-    router: TaskRouter
-    cache: CacheVersions
+    supervisor: Processes
+    router: BlobRouter
+    cache: Versions
     settings: TaskSettings
-    quotas: InstanceQuotas
+    quotas: Ledger
     sandboxes: Sandboxes
     residents: Residents
     recorded: RecordedMetrics
     terminal: Terminal | None = None
+    in_memory_s: Callable[[Wait, int, int], float] = in_memory_s
     idle_attempts: set[Held] = field(default_factory=set)
     """The attempts that wait in memory. The more there are, the sooner the next one is suspended."""
 
@@ -52,7 +64,7 @@ class AttemptState:
         """The current signed grant, which the owner renews. Send it with every other request made for the task."""
         self.reservation: MemoryReservation | None = None
         """Set by `ResidentAttempt` if the task runs a resident. It then has memory instead of a slot."""
-        self.process: HandlerProcess | None = None
+        self.process: AttemptProcess | None = None
         """Where the handler runs, once it has been called."""
         self.sandbox: AttemptSandbox | None = None
         """Set by `RequestServer` when the handler first asks for one."""

@@ -14,7 +14,7 @@ from worker_agent.tasks.executor.attempt.provider import ProviderWaits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.link import OwnerLink
-from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter, in_memory_s
+from worker_agent.tasks.executor.waiting import FULL, TimeLimit, Waiter
 
 DOUBLINGS_MAX = 30
 """Keeps the patience of a task that has been paused very often a finite number."""
@@ -74,7 +74,7 @@ class AttemptWaits:
 
     def stay_s(self, request: Wait) -> float:
         """Return for how much longer a wait may stay in memory before the attempt is suspended."""
-        stay_s = in_memory_s(request, self._link.steps, len(self._idle_attempts))
+        stay_s = self._services.in_memory_s(request, self._link.steps, len(self._idle_attempts))
         # Count from the start of the wait, so that background steps cannot keep the attempt in memory forever.
         if request.since_unix_ms and not request.children:
             waited_ms = max(0, self._clock.wall_ms() - request.since_unix_ms)

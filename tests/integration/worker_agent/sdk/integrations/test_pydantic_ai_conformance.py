@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, cast
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -16,7 +16,6 @@ from worker_agent import App, Context
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.testing import AppTester
-from worker_agent.testing.attempt import MemoryAttempt
 
 pytestmark = pytest.mark.full
 
@@ -35,7 +34,7 @@ class Engine:
         async def turn(ctx: Context, name: str) -> str:
             if self._copied:
                 (attempt,) = self.tester._cluster.running.values()
-                cast(MemoryAttempt, attempt).link.write(AttemptWrite(steps=self._copied))
+                attempt.link.write(AttemptWrite(steps=self._copied))
                 self._copied = []
                 raise ConnectionError
             agent, prompt = self._runs[name]
@@ -78,6 +77,6 @@ class TestDurability(DurableEngineSuite):
     async def engine(self, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
         monkeypatch.setenv("PYDANTIC_AI_REQUIRE_CONFORMANCE_EXTRAS", "1")
         # A recovery sits out the suite's own timeouts, and as a new task it gets no credit for the original's time.
-        monkeypatch.setattr("worker_agent.testing.attempt.PATIENCE_S", PATIENCE_S)
+        monkeypatch.setattr("worker_agent.testing.process.local.PATIENCE_S", PATIENCE_S)
         async with (engine := Engine()).tester:
             yield engine

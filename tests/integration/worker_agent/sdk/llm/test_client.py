@@ -20,7 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
-from worker_agent import App, ModelError, PermanentError, Throttled, current_context
+from worker_agent import App, ModelError, PermanentError, current_context
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm.chat import loading
@@ -123,11 +123,9 @@ async def test_caching_errors_name_the_argument(tester: AppTester, user: str, ca
         await ask(tester, user, cache_ttl_s=cache_ttl_s)
 
 
-async def test_concurrent_calls_keep_their_replies_when_one_is_throttled(tester: AppTester, provider: Provider) -> None:
+async def test_a_call_beyond_the_budget_waits_for_the_open_ones(tester: AppTester, provider: Provider) -> None:
+    """Throttling the task at once would abandon their replies."""
     tester.token_budgets["ann"] = 200  # Two reservations at a time.
-    with pytest.raises(Throttled):
-        await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t")
-    assert tester.tokens_used["ann"] == 2 * TOKENS
     assert await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t") == list("ABC")
     assert len(provider.requests) == 3
 
