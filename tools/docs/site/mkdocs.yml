@@ -148,6 +148,7 @@ nav:
       - reference/frameworks.md
       - reference/metrics.md
   - About:
+      - about/architecture.md
       - about/comparison.md
       - about/requirements.md
       - about/stability.md
