@@ -17,11 +17,13 @@ import yaml
 import coordinator.client
 import worker_agent
 from coordinator.common.config.loader import parse
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model import error_help
 from tests.support.samples import FENCE, PAGES, RUNNABLE, Sample, page_name, read_samples
 from tools.dev.environment import ROOT
 from tools.docs.site.pages import LINK
 from tools.docs.site.references import PROGRAMS, commands
+from worker_agent.examples import models
 
 DIRECTORIES = (".github", "coordinator", "proto", "tests", "tools", "worker_agent")
 MASTER = '[masters.m9]\ngrpc_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\nhttp_address = "127.0.0.1:3"\n'
@@ -182,3 +184,13 @@ def test_the_site_builds(tmp_path: Path) -> None:
         assert text in (tmp_path / f"reference/{name}.html").read_text(), name
     remote = re.compile(r'<(script|link|img)[^>]* (src|href)="https?:')
     assert [page for page in tmp_path.rglob("*.html") if remote.search(page.read_text())] == []
+
+
+def test_the_guides_name_the_models_of_the_examples() -> None:
+    """A provider retires a model within a year or two. To name newer ones, change examples/models.py first."""
+    current = {models.OPENAI_MODEL, models.ANTHROPIC_MODEL, models.GOOGLE_MODEL}
+    assert LlmSettings().model in current
+    pattern = re.compile(r"\b(?:gpt-\d(?:\.\d|o)?|claude-[a-z]+-\d|gemini-\d)(?![\da-f]{4})(?:[\w.-]*\w)?")
+    for page in PAGES:
+        samples = "\n".join(each.code for each in read_samples(page))
+        assert set(pattern.findall(samples)) <= current, page

@@ -9,6 +9,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 import httpx2
@@ -30,7 +31,7 @@ from pydantic_ai.settings import ModelSettings
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from worker_agent.runtime.llm.accounts import Account, ModelName
+from worker_agent.runtime.llm.accounts import NO_KEY, Account, Api, ModelName, Provider
 from worker_agent.runtime.llm.chat import conversation, models
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.chat.request import ChatRequest, Listener
@@ -47,6 +48,13 @@ from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.resources import SdkSettings
 
 MODELS_MAX = 64
+_RESOURCES = {
+    Api.RESPONSES: "client.responses",
+    Api.CHAT_COMPLETIONS: "client.chat.completions",
+    Api.MESSAGES: "client.beta.messages",
+    Api.GEMINI: "client.aio.models",
+}
+"""The attribute of a model through which its requests go."""
 
 
 @dataclass
@@ -97,7 +105,15 @@ class ChatClient:
         """Close the pooled connections."""
         await self._http.aclose()
 
-    def model(self, name: ModelName, account: Account) -> Model:
+    def warm_up(self, provider: Provider) -> None:
+        """Make a provider's client import what it would otherwise import during its first request."""
+        account = Account(provider, provider.default_url, NO_KEY)
+        for api, resource in _RESOURCES.items():
+            if api.provider is provider:
+                model = models.create_model(ModelName(api, "any"), account, self._http)
+                attrgetter(resource)(model)
+
+    def _model(self, name: ModelName, account: Account) -> Model:
         """Return the library's model. A new key gets a new one."""
         if (name, account) not in self._models:
             self._models[name, account] = models.create_model(name, account, self._http)
@@ -113,7 +129,7 @@ class ChatClient:
             ModelError: The provider has failed or refused, or the token limit has left nothing usable.
             Throttled: The quota requires a wait. See also `Meter.call`.
         """
-        model = self.model(name, account)
+        model = self._model(name, account)
         private_parts = PrivateParts(account, name)
         converted = conversation.convert(request.messages, name.api, private_parts)
         parameters = models.request_parameters(request, model.profile)

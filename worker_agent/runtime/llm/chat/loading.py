@@ -23,17 +23,10 @@ if TYPE_CHECKING:
 
 _COMMON_MODULES = ("worker_agent.sdk.llm", "worker_agent.runtime.llm.chat.client")
 _MODULES = {
-    OPENAI: (
-        "pydantic_ai.models.openai",
-        "pydantic_ai.providers.deepseek",
-        "pydantic_ai.providers.openai_compatible",
-        "openai.resources.chat",
-        "openai.resources.responses",
-    ),
-    ANTHROPIC: ("pydantic_ai.models.anthropic", "anthropic.resources.beta"),
-    GOOGLE: ("pydantic_ai.models.google",),
+    OPENAI: "pydantic_ai.models.openai",
+    ANTHROPIC: "pydantic_ai.models.anthropic",
+    GOOGLE: "pydantic_ai.models.google",
 }
-"""Including what the clients would import only at their first request."""
 _imported: set[Provider] = set()
 
 
@@ -49,9 +42,9 @@ def import_clients(settings: LlmSettings) -> list[Provider]:
 
 async def preload(resources: Resources) -> None:
     """Do all the slow work of a process's first call. It blocks the event loop, so call it before any task."""
-    providers = import_clients(resources.settings.llm)
-    if providers:
-        await chat_client(resources, providers[0])
+    for provider in import_clients(resources.settings.llm):
+        client = await chat_client(resources, provider)
+        client.warm_up(provider)
         await resources.get(Prices).load()
 
 
@@ -66,6 +59,6 @@ async def chat_client(resources: Resources, provider: Provider) -> ChatClient:
 
 def _import(provider: Provider) -> None:
     with requires_extra("llm", "ctx.llm"):
-        for module in (*_COMMON_MODULES, *_MODULES[provider]):
+        for module in (*_COMMON_MODULES, _MODULES[provider]):
             import_module(module)
     _imported.add(provider)

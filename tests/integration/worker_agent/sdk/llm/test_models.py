@@ -77,3 +77,30 @@ async def test_each_prompt_of_a_batch_gets_its_own_completion(monkeypatch: pytes
         replies = await asyncio.gather(*(tester.run("ask", {"request": request}) for request in requests))
     assert [reply["text"] for reply in replies] == [" Paris", " four"]
     assert [total for _, name, total, _ in metrics.drain() if name == "gpt_requests_per_min"] == [1]
+
+
+@pytest.mark.parametrize("prefix", ["openai-chat", "openai", "anthropic"])
+async def test_each_api_of_a_real_server(monkeypatch: pytest.MonkeyPatch, prefix: str) -> None:
+    """The model is too small to call a tool, but the server must accept a history in which one was called."""
+    monkeypatch.setenv("ANTHROPIC_BASE_URL", os.environ["OPENAI_BASE_URL"].removesuffix("/v1"))
+    call = {"id": "call_1", "type": "function", "function": {"name": "clock", "arguments": "{}"}}
+    messages = [
+        {"role": "system", "content": "Answer briefly."},
+        {"role": "user", "content": "What time is it?"},
+        {"role": "assistant", "content": "", "tool_calls": [call]},
+        {"role": "tool", "tool_call_id": "call_1", "content": "noon"},
+        {"role": "assistant", "content": "It is noon."},
+        {"role": "user", "content": "What is the capital of France?"},
+    ]
+    if prefix == "openai":  # llama.cpp's Responses API wants a `type` in the assistant's texts, where OpenAI does not.
+        messages = [each for each in messages if each["content"] != "It is noon."]
+    request = {"messages": messages, "model": f"{prefix}:smollm", "max_tokens": 32}
+    async with AppTester(app) as tester:
+        whole = await tester.run("ask", {"request": request}, user="ann")
+        streamed = await tester.run("ask", {"request": request | {"stream": True}}, user="ann")
+        assert "".join(tester.output) == streamed["text"]
+        cut_off = await tester.run("ask", {"request": request | {"stream": True, "max_tokens": 2}}, user="ann")
+    assert "Paris" in whole["text"]
+    assert "Paris" in streamed["text"]
+    assert (streamed["cached_tokens"] > 0, cut_off["completion_tokens"]) == (True, 2)
+    assert not any(each.usage.is_estimate for each in tester.model_calls)
