@@ -54,6 +54,7 @@ class Exchange:
         http: Any,
         request: ModelRequest,
         account: KeyOwner,
+        *,
         is_trusted: bool = True,
         is_recorded: bool = True,
     ) -> None:
@@ -243,7 +244,10 @@ class Exchange:
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, Exception):
             self._receiver.reading.is_billable &= is_sent(error)
-            self._charge.end(transport_error(self._receiver.host, error))
+            failure = transport_error(self._receiver.host, error)
+            if isinstance(failure, ModelOutage) and not self._is_streamed:
+                failure.is_unanswered = True  # The client's error alone may not tell.
+            self._charge.end(failure)
         else:
             self._charge.leave(is_cancelled=True)
 

@@ -1,6 +1,7 @@
 """Assemble a model's reply and its usage from a response, or from the events of a stream. It does no I/O.
 
 The shape of the JSON tells the API: Chat Completions, Completions, Responses, Anthropic's Messages, or Gemini.
+Only what metering needs is kept. The caller's own client reads the reply for the caller.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ MALFORMED = (LookupError, TypeError, AttributeError, ValueError)
 """What reading JSON of an unexpected shape raises."""
 _REASONING_FIELDS = ("reasoning_content", "reasoning", "reasoning_details", "thinking_blocks", "extra_content")
 _ENDS = ("response.completed", "response.incomplete", "response.failed")
+_TEXT_DELTAS = ("response.output_text.delta", "response.refusal.delta", "transcript.text.delta")
+_REASONING_DELTAS = ("response.reasoning_summary_text.delta", "response.reasoning_text.delta")
 _CLIENT_CALLS = (
     "function_call",
     "custom_tool_call",
@@ -57,6 +60,7 @@ class PartialReply:
         """Output that `reply` does not hold, such as further choices."""
         self._counts = ProviderCounts(has_output=request.operation != "embeddings")
         self._labels: dict[str, str] = {}
+        """The "id" and the "model" that the provider has named."""
 
     @property
     def is_counted(self) -> bool:
@@ -79,9 +83,10 @@ class PartialReply:
         """Return the tokens used so far. What the provider has not counted is estimated."""
         if not self.is_billable:
             return Usage()
-        reply, counted = self.reply, self.counted or Usage(self.request.input_tokens)
+        counted = self.counted or Usage(self.request.input_tokens)
         if self.is_counted:
             return counted
+        reply = self.reply
         output = estimate_tokens([reply.text, reply.reasoning, reply.tool_calls], TOKEN_BYTES_TYPICAL)
         output = max(output + self._other_bytes // TOKEN_BYTES_TYPICAL, self.pieces)
         if self.charges_most:
@@ -100,20 +105,13 @@ class PartialReply:
         elif "output" in response:
             self._read_output(response)
         elif response.get("type") == "message":
-            self.reply.finish_reason = response.get("stop_reason") or ""
-            for block in response["content"]:
-                self._add_block(block)
+            self._read_anthropic_message(response)
         else:
-            first, *others = response["choices"]
-            self._other_bytes = len(json.dumps(others)) if others else 0
-            self.reply.finish_reason = first.get("finish_reason") or ""
-            message = {"content": first["text"]} if "text" in first else first["message"]
-            self.reply.tool_calls = message.get("tool_calls") or []
-            self._add_message(message)
+            self._read_choices(response["choices"])
 
-    def read_event(self, event: Any) -> str:
-        """Take an event of a stream, and return the text that it adds. Raises one of MALFORMED."""
-        self._is_stream, reply, chars = True, self.reply, len(self.reply.text)
+    def read_event(self, event: Any) -> None:
+        """Take an event of a stream. Raises one of MALFORMED."""
+        self._is_stream = True
         self._read_usage(event)
         match event:
             case {"error": error} if error:
@@ -126,73 +124,26 @@ class PartialReply:
             case {"type": "error"}:
                 self.error = str(event)
             case {"type": kind, "response": response} if kind in _ENDS:
-                self.read(response)
-                return ""
-            case {"type": "response.output_item.added", "item": {"type": kind}}:
-                self.calls_tool |= kind in _CLIENT_CALLS
-            case {"type": "message_start", "message": message}:
-                self._read_usage(message)
-            case {"type": "message_delta", "delta": delta}:
-                reply.finish_reason = delta.get("stop_reason") or ""
-            case {"type": "content_block_start", "content_block": block}:
-                self._add_block(block | {"input": None})
-            case {"type": "content_block_delta", "delta": block}:
-                self.pieces += 1
-                self._add_block(block)
-            case {"type": str(kind), "delta": str(piece)}:
-                self.pieces += 1
-                if kind in ("response.output_text.delta", "response.refusal.delta", "transcript.text.delta"):
-                    reply.text += piece
-                elif kind in ("response.reasoning_summary_text.delta", "response.reasoning_text.delta"):
-                    reply.reasoning += piece
-                elif "audio" not in kind:
-                    self._other_bytes += len(piece)
-            case {"type": str(kind), "usage": {}} if kind.endswith((".completed", ".done")):
-                reply.finish_reason = "stop"
-        if reply.text or reply.tool_calls:
-            self.answered_at_s = self.answered_at_s or time.perf_counter()
-        return reply.text[chars:]
+                self.read(response)  # It repeats the whole reply, which therefore does not begin now.
+                return
+            case {"type": str(kind)} if kind.startswith(("message_", "content_block_")):
+                self._add_anthropic_event(event)
+            case _:
+                self._add_openai_event(event)
+        if not self.answered_at_s and (self.reply.text or self.reply.tool_calls):
+            self.answered_at_s = time.perf_counter()
 
-    def _add_choice(self, choice: dict[str, Any]) -> None:
-        reply, delta = self.reply, choice.get("delta") or {"content": choice.get("text")}
-        self.pieces += any(delta.get(name) for name in ("content", "refusal", "tool_calls", *_REASONING_FIELDS))
-        if choice.get("index"):
-            self._other_bytes += len(str(delta.get("content") or ""))
-            return
-        reply.finish_reason = choice.get("finish_reason") or reply.finish_reason
-        self._add_message(delta)
-        for fragment in delta.get("tool_calls") or []:
-            self._add_call_fragment(fragment)
-
-    def _add_call_fragment(self, fragment: dict[str, Any]) -> None:
-        function = fragment.get("function") or {}
-        index = fragment.pop("index", None)
-        call = self._calls_by_index.get(index)
-        if call is None or (index is None and function.get("name")):  # Without indexes, a name starts the next call.
-            call = self._calls_by_index[index] = fragment | {"function": {"name": "", "arguments": ""}}
-            self.reply.tool_calls.append(call)
-        for name in ("name", "arguments"):
-            call["function"][name] += function.get(name) or ""
-
-    def _add_candidates(self, candidates: list[Any]) -> None:
-        self.pieces += 1
-        for first in (each for each in candidates if not each.get("index")):
-            self.reply.finish_reason = first.get("finishReason", self.reply.finish_reason).lower()
-            for part in first.get("content", {}).get("parts", []):
-                self._add_block(part)
-
-    def _add_message(self, message: dict[str, Any]) -> None:
-        reply = self.reply
-        self.calls_tool |= bool(message.get("tool_calls") or message.get("function_call"))
-        if isinstance(content := message.get("content") or message.get("refusal") or "", list):
-            for block in content:
-                self._add_block(block)
-        else:
-            reply.text += content
-        if isinstance(reasoning := message.get("reasoning_content") or message.get("reasoning"), str):
-            reply.reasoning += reasoning
+    def _read_usage(self, response: dict[str, Any]) -> None:
+        for name in ("id", "model"):
+            value = response.get(name)
+            if isinstance(value, str) and value:
+                self._labels[name] = value[:NAME_CHARS_MAX]
+        self.reply.id = self._labels.get("id", "")
+        self._counts.read(response)
+        self.counted = self._counts.usage
 
     def _add_block(self, block: dict[str, Any]) -> None:
+        """Add a part of a message's content, or a piece of one, in the form of any API."""
         reply = self.reply
         match block:
             case {"thinking": str(text)} | {"thought": True, "text": str(text)}:
@@ -210,24 +161,63 @@ class PartialReply:
             case {"partial_json": str(text)} if reply.tool_calls:
                 reply.tool_calls[-1]["function"]["arguments"] += text
 
+    # Chat Completions and Completions
+
+    def _read_choices(self, choices: list[Any]) -> None:
+        first, *others = choices
+        self._other_bytes = len(json.dumps(others)) if others else 0
+        self.reply.finish_reason = first.get("finish_reason") or ""
+        message = {"content": first["text"]} if "text" in first else first["message"]
+        self.reply.tool_calls = message.get("tool_calls") or []
+        self._add_message(message)
+
+    def _add_choice(self, choice: dict[str, Any]) -> None:
+        delta = choice.get("delta") or {"content": choice.get("text")}
+        if any(delta.get(name) for name in ("content", "refusal", "tool_calls", *_REASONING_FIELDS)):
+            self.pieces += 1
+        if choice.get("index"):  # It belongs to a further choice.
+            self._other_bytes += len(str(delta.get("content") or ""))
+            return
+        self.reply.finish_reason = choice.get("finish_reason") or self.reply.finish_reason
+        self._add_message(delta)
+        for fragment in delta.get("tool_calls") or []:
+            self._add_call_fragment(fragment)
+
+    def _add_message(self, message: dict[str, Any]) -> None:
+        """Add the text and the reasoning of a message, or of a delta."""
+        self.calls_tool |= bool(message.get("tool_calls") or message.get("function_call"))
+        content = message.get("content") or message.get("refusal") or ""
+        if isinstance(content, list):
+            for block in content:
+                self._add_block(block)
+        else:
+            self.reply.text += content
+        reasoning = message.get("reasoning_content") or message.get("reasoning")
+        if isinstance(reasoning, str):
+            self.reply.reasoning += reasoning
+
+    def _add_call_fragment(self, fragment: dict[str, Any]) -> None:
+        function = fragment.get("function") or {}
+        index = fragment.pop("index", None)
+        call = self._calls_by_index.get(index)
+        if call is None or (index is None and function.get("name")):  # Without indexes, a name starts the next call.
+            call = self._calls_by_index[index] = fragment | {"function": {"name": "", "arguments": ""}}
+            self.reply.tool_calls.append(call)
+        for name in ("name", "arguments"):
+            call["function"][name] += function.get(name) or ""
+
+    # Responses, and OpenAI's streams of images and audio
+
     def _read_output(self, response: dict[str, Any]) -> None:
-        reply = self.reply = Reply(id=self.reply.id)
+        reply = Reply(id=self.reply.id)
+        self.reply = reply  # It replaces what a stream has sent.
         self._other_bytes = 0
         for item in response["output"]:
-            self.calls_tool |= item.get("type") in _CLIENT_CALLS
-            match item.get("type"):
-                case "message":
-                    for block in item["content"]:
-                        self._add_block(block)
-                case "function_call":
-                    reply.tool_calls.append(_tool_call(item["call_id"], item["name"], item["arguments"]))
-                case "reasoning":
-                    reply.reasoning += "\n\n".join(
-                        part["text"] for part in item.get("content") or item.get("summary") or []
-                    )
+            self._add_output_item(item)
         match response.get("status"):
-            case "queued" | "in_progress":
-                self.charges_most, self.counted = True, None
+            case "queued" | "in_progress":  # It runs in the background, and its usage is never seen here.
+                self.charges_most = True
+                self.counted = None
             case "failed":
                 self.error = str(response.get("error"))
             case "incomplete":
@@ -236,13 +226,62 @@ class PartialReply:
             case _:
                 reply.finish_reason = "tool_calls" if reply.tool_calls else "stop"
 
-    def _read_usage(self, response: dict[str, Any]) -> None:
-        for name in ("id", "model"):
-            if isinstance(value := response.get(name), str) and value:
-                self._labels[name] = value[:NAME_CHARS_MAX]
-        self.reply.id = self._labels.get("id", "")
-        self._counts.read(response)
-        self.counted = self._counts.usage
+    def _add_output_item(self, item: dict[str, Any]) -> None:
+        self.calls_tool |= item.get("type") in _CLIENT_CALLS
+        match item.get("type"):
+            case "message":
+                for block in item["content"]:
+                    self._add_block(block)
+            case "function_call":
+                self.reply.tool_calls.append(_tool_call(item["call_id"], item["name"], item["arguments"]))
+            case "reasoning":
+                parts = item.get("content") or item.get("summary") or []
+                self.reply.reasoning += "\n\n".join(part["text"] for part in parts)
+
+    def _add_openai_event(self, event: Any) -> None:
+        match event:
+            case {"type": "response.output_item.added", "item": {"type": kind}}:
+                self.calls_tool |= kind in _CLIENT_CALLS
+            case {"type": str(kind), "delta": str(piece)}:
+                self.pieces += 1
+                if kind in _TEXT_DELTAS:
+                    self.reply.text += piece
+                elif kind in _REASONING_DELTAS:
+                    self.reply.reasoning += piece
+                elif "audio" not in kind:  # The length of encoded sound says nothing about its tokens.
+                    self._other_bytes += len(piece)
+            case {"type": str(kind), "usage": {}} if kind.endswith((".completed", ".done")):
+                self.reply.finish_reason = "stop"
+
+    # Anthropic's Messages
+
+    def _read_anthropic_message(self, message: dict[str, Any]) -> None:
+        self.reply.finish_reason = message.get("stop_reason") or ""
+        for block in message["content"]:
+            self._add_block(block)
+
+    def _add_anthropic_event(self, event: Any) -> None:
+        match event:
+            case {"type": "message_start", "message": message}:
+                self._read_usage(message)
+            case {"type": "message_delta", "delta": delta}:
+                self.reply.finish_reason = delta.get("stop_reason") or ""
+            case {"type": "content_block_start", "content_block": block}:
+                self._add_block(block | {"input": None})  # A tool's arguments follow as deltas.
+            case {"type": "content_block_delta", "delta": block}:
+                self.pieces += 1
+                self._add_block(block)
+
+    # Gemini
+
+    def _add_candidates(self, candidates: list[Any]) -> None:
+        self.pieces += 1
+        for candidate in candidates:
+            if candidate.get("index"):
+                continue
+            self.reply.finish_reason = candidate.get("finishReason", self.reply.finish_reason).lower()
+            for part in candidate.get("content", {}).get("parts", []):
+                self._add_block(part)
 
 
 def _tool_call(call_id: object, name: object, arguments: object) -> dict[str, Any]:
