@@ -100,7 +100,7 @@ def run_default(emit: Emit) -> None:
 def bare_gateway(home: Path, model_url: str) -> Iterator[tuple[int, Callable[[], None]]]:
     """Start OpenClaw. Yield its process group, and a function that waits until it is ready and runs a turn."""
     [port] = free_ports(1)
-    (config := home / "openclaw.json").write_text(json.dumps(example.configuration(model_url, MODEL)))
+    (config := home / "openclaw.json").write_text(json.dumps(example.configuration(model_url, MODEL, "openai-chat")))
     paths = {"HOME": str(home), "OPENCLAW_CONFIG_PATH": str(config), "OPENCLAW_STATE_DIR": str(home / ".openclaw")}
     environment = {**example.ENVIRONMENT, **paths, "PATH": os.environ["PATH"], "OPENAI_API_KEY": "no-key"}
     command, is_ready = ["openclaw", "gateway", f"--port={port}"], False

@@ -38,6 +38,8 @@ ENVIRONMENT = {
     "OPENCLAW_DISABLE_BONJOUR": "1",
     "NODE_DISABLE_COMPILE_CACHE": "1",  # It would be filled at each start, and never read.
 }
+MODEL_APIS = {"openai": "openai-responses", "openai-chat": "openai-completions", "anthropic": "anthropic-messages"}
+"""OpenClaw's names for them. OpenAI's current models take tools only through Responses."""
 
 app = App()
 claw = app.resident(
@@ -54,7 +56,8 @@ claw = app.resident(
 @claw.configure
 async def configure(setup: ResidentSetup) -> dict[str, str]:
     """Write OpenClaw's configuration. It names variables in place of secrets, because OpenClaw stores parts of it."""
-    config, variables = configuration(setup.model.base_url, setup.model.models[0]), dict(ENVIRONMENT)
+    config = configuration(setup.model.base_url, setup.model.models[0], setup.model.api)
+    variables = dict(ENVIRONMENT)
     token, owner = await setup.secret("telegram_token"), await setup.secret("telegram_user_id")
     if PUBLIC_URL and token and owner:
         query = webhook_query(setup.user, token, owner)
@@ -75,10 +78,12 @@ async def configure(setup: ResidentSetup) -> dict[str, str]:
     return variables
 
 
-def configuration(base_url: str, model: str) -> dict[str, Any]:
+def configuration(base_url: str, model: str, api: str) -> dict[str, Any]:
     """Return OpenClaw's configuration without channels, with one model provider."""
     models = [{"id": model, "name": model, "contextWindow": 128_000, "maxTokens": 4_096}]
-    provider = {"baseUrl": base_url, "apiKey": "${OPENAI_API_KEY}", "api": "openai-completions", "models": models}
+    if api == "anthropic":
+        base_url = base_url.removesuffix("/v1")
+    provider = {"baseUrl": base_url, "apiKey": "${OPENAI_API_KEY}", "api": MODEL_APIS[api], "models": models}
     return {
         "gateway": {
             "mode": "local",

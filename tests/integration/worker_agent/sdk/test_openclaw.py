@@ -18,13 +18,15 @@ import pytest
 from coordinator.client import TaskFailed, records
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
-from tests.support.app_cluster import wait_for_instances
+from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.servers.messaging import BOT_TOKEN, BotApi, post
 from tests.support.servers.scripted_model import TOKENS, Json, Reply, call
 from tests.support.threads import Chats, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import openclaw
+from worker_agent.examples.models import ANTHROPIC_MODEL, OPENAI_MODEL
 from worker_agent.examples.openclaw import SECRET_HEADER, WAKE_EARLY
+from worker_agent.testing import StandInModel
 
 pytestmark = [pytest.mark.models, pytest.mark.timeout(20 * WAIT_S)]  # The first run downloads 650 MB.
 
@@ -182,3 +184,23 @@ def test_an_error_inside_the_stream_fails_the_turn(chats: Chats) -> None:
     chats.model.fail("refused", 400)
     with pytest.raises(TaskFailed, match="OpenClaw could not answer: 400"):
         say(chats, "refused", "fourth").result(WAKE_S)
+
+
+@pytest.mark.parametrize(
+    ("name", "api"), [(f"openai:{OPENAI_MODEL}", "responses"), (f"anthropic:{ANTHROPIC_MODEL}", "messages")]
+)
+def test_it_uses_the_api_of_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bubblewrap: None, name: str, api: str
+) -> None:
+    def change(config: ClusterConfig) -> ClusterConfig:
+        sandbox = SandboxSettings(read_only_paths=openclaw.directories())
+        return replace(config, llm=replace(config.llm, model=name), sandbox=sandbox)
+
+    with StandInModel(default="Hello from the model.") as model:
+        for variable, value in (model.environment | {"PATH": openclaw.search_path()}).items():
+            monkeypatch.setenv(variable, value)
+        with app_cluster(tmp_path, "worker_agent.examples.openclaw:app", workers=1, change=change) as cluster:
+            for _ in range(2):
+                turn = cluster.client().threads.post("chat", "hi", user="ann", thread="a")
+                assert turn.result(WAKE_S) == "Hello from the model."
+    assert ({each.api for each in model.requests}, model.refusals) == ({api}, [])

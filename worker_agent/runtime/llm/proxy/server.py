@@ -67,6 +67,8 @@ class Proxy:
         """Valid only for this proxy."""
         self.models = tuple(self._models.names())
         """The names that the program may send. They have no provider's prefix."""
+        self.api = endpoint.accounts.parse(models[0]).api.value
+        """The API to use for the first model: "openai" for Responses, "openai-chat" or "anthropic"."""
         self.failure: BaseException | None = None
         """The quota's first refusal. No call is sent after it."""
         self.upstream = Upstream(meter, endpoint, models=self._models, extra_fields=extra_fields, programs=programs)
