@@ -172,9 +172,9 @@ class ResponsesApi(openai.OpenAiApi):
                 continue
             item_id = item.get("id") or ""
             encrypted = item.get("encrypted_content")
-            if not encrypted:
+            if item_id and not encrypted:  # Without an id, as OpenClaw sends it, there is nothing to look up.
                 self._stored_item(item_id, api_key)
-            elif encrypted != _encrypt(api_key, _suffix(encrypted)):
+            if encrypted and encrypted != _encrypt(api_key, _suffix(encrypted)):
                 message = f"The encrypted content for item {item_id} could not be verified."
                 raise Refusal(message, code="invalid_encrypted_content")
             if item_id and _suffix(following.get("id") or "") != _suffix(item_id):
