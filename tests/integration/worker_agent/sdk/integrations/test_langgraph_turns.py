@@ -377,7 +377,7 @@ async def test_a_node_waits_after_a_429_unless_it_asks_to_fall_back(
     """The attempt goes on."""
 
     async def think(_: Log) -> Log:
-        fallback = RunnableLambda(lambda _: AIMessage("fallback"))
+        fallback: Any = RunnableLambda(lambda _: AIMessage("fallback"))
         return {"log": [(await chat_model().with_fallbacks([fallback]).ainvoke(script(job, "hello"))).content]}
 
     model.fail(f"{job}/model/0", 429)
