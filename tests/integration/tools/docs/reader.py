@@ -36,7 +36,7 @@ _PRELUDE = """
 set -aeo pipefail
 clusterctl() {
     case "$*" in
-        "dev --app my_agent:app" | "dev --full --app my_agent:app") ;;  # It is already running.
+        "dev --app my_agent:app" | "dev "*"--app my_agent:app --stand-in") ;;  # It is already running.
         dev*|run*) command clusterctl "$@" ;;
         *) python -ISc "$READER_FORWARD" "$@" ;;
     esac
@@ -56,9 +56,9 @@ class Reader:
         Path(APP_FILE).write_text(EXAMPLE_APP)
 
     def start(self) -> None:
-        """Start `clusterctl dev` and wait for its banner."""
+        """Start `clusterctl dev --stand-in` and wait for its banner."""
         with self._terminal.open("w") as log:
-            command = [str(program("clusterctl")), "dev", "--app", "my_agent:app"]
+            command = [str(program("clusterctl")), "dev", "--app", "my_agent:app", "--stand-in"]
             self._dev = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.wait_for("Ctrl-C stops")
 

@@ -16,7 +16,6 @@ from coordinator.dev.quickstart import save_directory
 from tests.integration.tools.docs.reader import Reader
 from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
 from tests.support.servers.programs import GRPCURL, require_program
-from tests.support.servers.scripted_model import scripted_model
 from tools.docs.site.pages import DOCS
 
 pytestmark = pytest.mark.full
@@ -37,7 +36,7 @@ GUIDES.sort(key=lambda page: any(each.file.endswith(".py") for each in samples(p
 def running(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None
 ) -> Iterator[Reader]:
-    """A small quickstart on free ports, in a home directory of its own, with a scripted model.
+    """A small quickstart on free ports, in a home directory of its own, with the stand-in model.
 
     It has one worker unless a test asks for more, because each one imports the app again after every edit.
     """
@@ -50,16 +49,15 @@ def running(
         workers=(replace(config.workers[0], gateway_address=gateway), *config.workers[1:]),
     )
     grpcurl = require_program(GRPCURL)
-    with pytest.MonkeyPatch.context() as patch, scripted_model() as model:
+    with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith(("CLUSTER_", "XDG_STATE_HOME"))]:
             patch.delenv(name)
-        variables = model.environment | {
+        variables = {
             "HOME": str(home),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}{os.pathsep}{grpcurl.parent}",
             "no_proxy": "*",
             "ORDERS_SECRET": "whsec_c2VjcmV0",
             "CHECKOUT_SECRET": "whsec_b3RoZXI=",
-            "OPENAI_AGENTS_DISABLE_TRACING": "1",
             # Only the plugin that the guide installs.
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "PYTEST_PLUGINS": "pytest_asyncio.plugin",
