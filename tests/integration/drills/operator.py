@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import html
 import io
-import json
 import os
 import re
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import closing, contextmanager, redirect_stdout
 from dataclasses import dataclass, replace
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -31,55 +28,44 @@ from tests.support.app_cluster import wait_for_instances
 from tests.support.cluster import Cluster
 from tests.support.dashboard import Visitor
 from tests.support.problems import own_problems
-from tests.support.servers.llm import USAGE
 from tests.support.servers.notifications import Webhook
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
+from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest
+from worker_agent.testing.stand_in.model import ServerThread
+from worker_agent.testing.stand_in.server import Server
 
 APPS = "tests.support.apps.drills"
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: Provider
-
-    def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self.server.is_answering.wait()
-        reply = {"choices": [{"message": {"content": "hello"}, "finish_reason": "stop"}], "usage": USAGE}
-        body = json.dumps(reply if (status := self.server.status) == 200 else {"error": {"message": "no"}}).encode()
-        with suppress(OSError):
-            self.send_response(status)
-            for name, value in self.server.headers.items():
-                self.send_header(name, value)
-            self.send_header("Content-Length", str(len(body)))
-            self.end_headers()
-            self.wfile.write(body)
-
-    def log_message(self, format: str, *args: object) -> None:
-        pass
-
-
-class Provider(ThreadingHTTPServer):
-    """A model provider that gives every request the same answer."""
-
-    request_queue_size = 128
+class Provider(Server):
+    """The stand-in model, which gives every request the same answer."""
 
     def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _Handler)
+        super().__init__(self._next, context_tokens=10_000_000)
         self.status = 200
-        self.headers = {
-            "Content-Type": "application/json",
-            "x-ratelimit-limit-tokens": "1000",
-            "x-ratelimit-remaining-tokens": "900",
-        }
-        self.is_answering = threading.Event()
-        self.is_answering.set()
-        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+        self.headers = {"x-ratelimit-limit-tokens": "1000", "x-ratelimit-remaining-tokens": "900"}
+        self._hold: Hold | None = None
+        self._thread = ServerThread(self)
+        self.url = f"{self._thread.url}/v1"
 
-    def __exit__(self, *exception: object) -> None:
-        self.is_answering.set()
-        self.shutdown()
-        self.server_close()
+    def stall(self) -> None:
+        """Answer nothing until `recover`."""
+        self._hold = Hold()
+
+    def recover(self) -> None:
+        """Answer the stalled requests, and later ones."""
+        self.status = 200
+        if self._hold is not None:
+            self._hold.release()
+
+    def close(self) -> None:
+        self._thread.stop()
+
+    def _next(self, _: ModelRequest) -> ModelReply | HttpError:
+        if self.status != 200:
+            return HttpError(self.status, "no")
+        return ModelReply("hello", hold=self._hold, input_tokens=30, output_tokens=12)
 
 
 @dataclass
@@ -147,7 +133,7 @@ def operate(directory: Path, factor: int, *, masters: int = 1) -> Iterator[Opera
         return replace(
             config,
             alerts=replace(config.alerts, channels=(ChannelSettings("pagerduty", pager.url),)),
-            llm=replace(config.llm, base_url=f"http://127.0.0.1:{provider.server_port}/v1"),
+            llm=replace(config.llm, base_url=provider.url),
             placement=replace(config.placement, shards=4),
             provisioner=ProvisionerSettings(app=f"{APPS}:batch"),
             scaling=ScalingSettings((PoolScalingSettings("batch", instances_min=0, instances_max=2),)),
@@ -159,7 +145,7 @@ def operate(directory: Path, factor: int, *, masters: int = 1) -> Iterator[Opera
         (site / "sitecustomize.py").write_text(speed_up.site_module(factor))
     with (
         pytest.MonkeyPatch.context() as patch,
-        Provider() as provider,
+        closing(Provider()) as provider,
         Webhook(directory / "pager") as pager,
         Cluster(directory, masters=masters, workers=2, change=configure) as cluster,
     ):

@@ -53,8 +53,7 @@ def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def operator(shared: Operator) -> Iterator[Operator]:
     shared.wait_until_well()
     yield shared
-    shared.provider.status = 200
-    shared.provider.is_answering.set()
+    shared.provider.recover()
 
 
 class Traffic:
@@ -113,7 +112,7 @@ def test_a_provider_that_rejects_the_key(operator: Operator) -> None:
 
 
 def test_a_provider_that_hangs(operator: Operator) -> None:
-    operator.provider.is_answering.clear()
+    operator.provider.stall()
     for _ in range(8):
         operator.client.tasks.submit("ask", {})
     operator.wait_for_page("provider_hanging", cause := f"{ENDPOINT} does not answer")

@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 from tests.support.apps.phone import app as app
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from tests.support.webhooks import SECRET
 from worker_agent import Context, PermanentError
 from worker_agent.webhooks import GooglePubSub, Outcome, Reply, StandardWebhooks, Submit, WebhookRequest

@@ -4,7 +4,7 @@ import asyncio
 from uuid import uuid4
 
 from tests.support.apps.threads import app
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import Context
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.threads import ToolCall

@@ -7,7 +7,7 @@ import mcp_types as types
 from pydantic import BaseModel
 
 from tests.support.apps.threads import app as app
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import Context, PermanentError, UserFacingError
 
 IMAGE = types.ImageContent(data="AAAA", mime_type="image/png")

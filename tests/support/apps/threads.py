@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import App, Context, UserFacingError
 
 app = App()

@@ -1,15 +1,17 @@
-"""A scripted model provider, and an app that calls it."""
+"""The stand-in model with raw responses, and an app that calls it."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+import socket
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 from aiohttp import web
@@ -17,6 +19,11 @@ from aiohttp import web
 from coordinator.dev.ports import free_ports
 from worker_agent import App, BlockingContext, Context
 from worker_agent.runtime.metering.meter import REPORT_INTERVAL_S
+from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest
+from worker_agent.testing.stand_in.answer import Answer
+from worker_agent.testing.stand_in.apis.base import Api
+from worker_agent.testing.stand_in.request import Refusal
+from worker_agent.testing.stand_in.server import Server
 
 USAGE = {"prompt_tokens": 30, "completion_tokens": 12}
 TOKENS = 42
@@ -24,6 +31,8 @@ STALLED_WORDS = ["one ", "two ", "and ", "ten "]
 STALLED_TOKENS = 11
 """The estimate of the prompt "stall", and those words."""
 HI: Any = {"role": "user", "content": "hi"}
+STREAM: dict[str, Any] = {"stream": True, "stream_options": {"include_usage": True}}
+"""Chat Completions reports the usage of a stream only on request."""
 PROGRAM = """
 import json, sys, urllib.request as http
 body = json.dumps({"model": "gpt-6.1-terra", "messages": [{"role": "user", "content": "hi"}]}).encode()
@@ -86,7 +95,7 @@ async def ask_openai(ctx: Context, failures: int = 0) -> str:
 
     async def call() -> str:
         async with openai.AsyncOpenAI(base_url=os.environ["TEST_MODEL_URL"], api_key="own") as client:
-            chunks = await client.chat.completions.create(model="own", messages=[HI], max_tokens=50, stream=True)
+            chunks = await client.chat.completions.create(model="own", messages=[HI], max_tokens=50, **STREAM)
             return "".join(
                 [each.choices[0].delta.content or "" async for each in chunks if each.choices and each.choices[0].delta]
             )
@@ -163,10 +172,17 @@ def failure(status: int, message: str = "no", retry_after: str = "") -> web.Resp
     return web.json_response({"error": {"message": message}}, status=status, headers={"Retry-After": retry_after})
 
 
-class Provider:
-    """Sends the responses in `script`, and then answers each prompt in upper case. It refuses the prompt "bad"."""
+class Provider(Server):
+    """The stand-in model on the test's own event loop, for tests of what goes over the wire.
+
+    A request that passes its checks gets the next raw response in `script`, or else its prompt in upper case, letter by
+    letter. The prompt "stall" never ends, and the completion "bad" is refused. `script` also answers the APIs that the
+    stand-in does not have.
+    """
 
     def __init__(self) -> None:
+        super().__init__(_shout, context_tokens=10_000_000)
+        self.headers = {"x-ratelimit-limit-tokens": "1000", "x-ratelimit-remaining-tokens": "250"}
         [self._port] = free_ports(1)
         self.url = f"http://127.0.0.1:{self._port}/v1"
         self.script: deque[web.Response | Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = deque()
@@ -180,37 +196,43 @@ class Provider:
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[Provider]:
         """Listen until the block ends."""
-        runner = web.ServerRunner(web.Server(self._respond, handler_cancellation=True))
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", self._port).start()
-        try:
+        async with self.listening(socket.create_server(("127.0.0.1", self._port))):
             yield self
-        finally:
-            await runner.cleanup()
 
-    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.requests.append(body := await request.json() if "json" in request.content_type else {})
-        await request.read()
-        self.connections.add(request.transport)
-        self.authorization = request.headers.get("Authorization", "")
+    async def respond(self, http: web.BaseRequest, content: bytes) -> web.StreamResponse:
+        self.requests.append(json.loads(content) if "json" in http.content_type else {})
+        self.connections.add(http.transport)
+        self.authorization = http.headers.get("Authorization", "")
         await self.is_open.wait()
-        if self.script:
-            scripted = self.script.popleft()
-            return scripted if isinstance(scripted, web.Response) else await scripted(request)
-        if request.path == "/v1/completions":
-            prompts = [body["prompt"]] if isinstance(body["prompt"], str) else body["prompt"]
-            choices = [{"index": index, "text": prompt.upper()} for index, prompt in enumerate(prompts)]
-            return failure(400) if "bad" in prompts else web.json_response({"choices": choices[::-1], "usage": USAGE})
-        text = body["messages"][-1]["content"].upper()
-        if text == "STALL":
-            await (response := web.StreamResponse(headers={"Content-Type": "text/event-stream"})).prepare(request)
-            await response.write(
-                str(events(*({"content": each} for each in STALLED_WORDS), finish_reason="").text).encode()
-            )
-            await asyncio.Event().wait()
-        if body.get("stream"):
-            return events(*({"content": letter} for letter in text))
-        return web.json_response(
-            {"choices": [{"message": {"content": text}, "finish_reason": "stop"}], "usage": USAGE},
-            headers={"x-ratelimit-limit-tokens": "1000", "x-ratelimit-remaining-tokens": "250"},
-        )
+        if self.script and (self.find_api(http.path) is None or http.path.endswith("/embeddings")):
+            return await self._scripted(http)
+        return await super().respond(http, content)
+
+    def authenticate(self, http: web.BaseRequest, api: Api) -> str:
+        """Need no key, like a private server."""
+        with suppress(Refusal):
+            return super().authenticate(http, api)
+        return ""
+
+    async def reply(self, http: web.BaseRequest, api: Api, request: ModelRequest) -> web.StreamResponse:
+        return await self._scripted(http) if self.script else await super().reply(http, api, request)
+
+    def generate(self, api: Api, request: ModelRequest, reply: ModelReply) -> Answer:
+        answer = super().generate(api, request, reply)
+        if reply.hold:
+            return answer
+        return replace(answer, outputs=[replace(output, pieces=tuple(output.text)) for output in answer.outputs])
+
+    async def _scripted(self, http: web.BaseRequest) -> web.StreamResponse:
+        scripted = self.script.popleft()
+        return scripted if isinstance(scripted, web.Response) else await scripted(http)
+
+
+def _shout(request: ModelRequest) -> ModelReply | HttpError:
+    text = request.parts[-1].text
+    if text == "bad" and request.api == "completions":
+        return HttpError(400, "no")
+    if text == "stall":
+        words = "".join(STALLED_WORDS)
+        return ModelReply(f"{words}more", hold=Hold(), after=words)
+    return ModelReply(text.upper(), input_tokens=USAGE["prompt_tokens"], output_tokens=USAGE["completion_tokens"])

@@ -1,4 +1,4 @@
-"""An OpenAI-compatible server that follows a script in the prompt: Chat Completions and Responses, streamed or not.
+"""The stand-in model, with its script in the prompt, so that many tasks can share it and be retried.
 
     prompt = script("job", [call("work", place="job/1")], [call("work", place="job/2")], "all done")
 
@@ -13,27 +13,31 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
-import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
-import aiohttp
 from aiohttp import web
 
-from coordinator.dev.ports import free_ports
 from tests.support.waiting import wait_until
+from worker_agent.testing import Hold, HttpError, ModelReply, ModelRequest, ToolCall
+from worker_agent.testing.stand_in.answer import Answer
+from worker_agent.testing.stand_in.apis.base import Api
+from worker_agent.testing.stand_in.model import ServerThread
+from worker_agent.testing.stand_in.script import Fault
+from worker_agent.testing.stand_in.server import Server
 
 INPUT_TOKENS = 30
 OUTPUT_TOKENS = 12
 TOKENS = INPUT_TOKENS + OUTPUT_TOKENS
 
-_CLOSE = {"Connection": "close"}
-"""Frameworks keep one HTTP client for the process, whose idle connections would outlive a test's event loop."""
+_ENDINGS: dict[str, Fault] = {"[length]": "token_limit", "[content_filter]": "content_filter"}
+"""A text that ends in one of these is sent whole, but with that finish reason."""
 
 Json = dict[str, Any]
 Reply = str | list[Json]
@@ -45,7 +49,7 @@ def call(tool: str, /, **arguments: Any) -> Json:
 
 
 def say(text: str, *, is_reasoning: bool = False) -> Json:
-    """Describe text or reasoning, to list with tool calls. Only for the Responses API."""
+    """Describe text or reasoning, to list with tool calls."""
     return {"reasoning" if is_reasoning else "text": text}
 
 
@@ -54,24 +58,27 @@ def script(name: str, *replies: Reply) -> str:
     return json.dumps({"script": name, "replies": replies})
 
 
-async def visit(place: str) -> None:
-    """Count a visit at the server in OPENAI_BASE_URL, and wait if the place is held. Call this from a tool."""
-    async with aiohttp.ClientSession() as session:
-        url = f"{os.environ['OPENAI_BASE_URL']}/visit"
-        async with session.post(url, json={"place": place}) as response:
-            response.raise_for_status()
+class _Pause(Hold):
+    """A hold that asks the model whether its place is held."""
+
+    def __init__(self, pause: Callable[[], Awaitable[None]]) -> None:
+        super().__init__()
+        self._pause = pause
+
+    async def stall(self) -> None:
+        await self._pause()
 
 
-class ScriptedModel:
-    """The server's record of what it was asked."""
+class ScriptedModel(Server):
+    """The server, and its record of what it was asked."""
 
-    def __init__(self, port: int) -> None:
-        self.environment = {"OPENAI_BASE_URL": f"http://127.0.0.1:{port}/v1", "OPENAI_API_KEY": "test"}
+    def __init__(self) -> None:
+        super().__init__(self._next, context_tokens=10_000_000)
+        self.headers["x-should-retry"] = "false"
+        self.environment: dict[str, str] = {}
         self.requests: list[Json] = []
-        self.request_chars_max = 0
-        """If set, a longer request gets 400, as it would from a model whose context is full."""
-        self.choose: Callable[[Any], tuple[str, Reply]] = _choose
-        """Maps messages to a place and a reply. Replace it for a program that rewrites its prompts."""
+        self.choose: Callable[[ModelRequest], tuple[str, Reply]] = _choose
+        """Maps a request to a place and a reply. Replace it for a program that rewrites its prompts."""
         self._visits: Counter[str] = Counter()
         self._holds: set[str] = set()
         self._held: set[str] = set()
@@ -112,163 +119,70 @@ class ScriptedModel:
             while place in self._held and place not in self._disconnected:  # noqa: ASYNC110 (set by another thread)
                 await asyncio.sleep(0.02)
 
-    async def respond(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer one HTTP request."""
-        if request.path == "/v1/videos":
-            await request.read()
-            return web.json_response({"id": "video_1", "object": "video", "status": "queued"}, headers=_CLOSE)
-        body = await request.clone(client_max_size=2**28).json()
-        if request.path == "/v1/visit":
+    async def _pause_reply(self, place: str) -> None:
+        await self._pause(place)
+        if place in self._disconnected:
+            self._disconnected.remove(place)
+            raise ConnectionResetError
+
+    async def respond(self, http: web.BaseRequest, content: bytes) -> web.StreamResponse:
+        if http.path == "/v1/videos":
+            return web.json_response({"id": "video_1", "object": "video", "status": "queued"}, headers=self.headers)
+        body = json.loads(content)
+        if http.path == "/v1/visit":
             self._visits[body["place"]] += 1
             await self._pause(body["place"])
             return web.Response(status=self._statuses.pop(body["place"], 200))
         self.requests.append(body)
-        place, reply = self.choose(body.get("messages") or body["input"])
+        return await super().respond(http, content)
+
+    def generate(self, api: Api, request: ModelRequest, reply: ModelReply) -> Answer:
+        """Pause after the first word beyond the middle."""
+        answer = super().generate(api, request, replace(reply, hold=None))
+        words = [piece for output in answer.outputs for piece in output.pieces]
+        return replace(answer, break_chars=len("".join(words[: len(words) // 2 + 1])))
+
+    def _next(self, request: ModelRequest) -> ModelReply | HttpError:
+        place, reply = self.choose(request)
         self._visits[place] += 1
-        is_too_long = self.request_chars_max and len(json.dumps(body)) > self.request_chars_max
-        if status := 400 if is_too_long else self._statuses.pop(place, 0):
-            headers = {"x-should-retry": "false", **_CLOSE}
-            return web.json_response({"error": {"message": "scripted"}}, status=status, headers=headers)
-        whole, events = (_response if request.path == "/v1/responses" else _completion)(body["model"], reply)
-        if not body.get("stream"):
-            await self._pause(place)
-            return web.json_response(whole, headers=_CLOSE)
-        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", **_CLOSE})
-        await response.prepare(request)
-        for index, event in enumerate(events):
-            if index == len(events) // 2:
-                await self._pause(place)
-                if place in self._disconnected and request.transport:
-                    self._disconnected.remove(place)
-                    request.transport.close()
-                    return response
-            await response.write(f"data: {json.dumps(event)}\n\n".encode())
-        await response.write(b"data: [DONE]\n\n")
-        return response
+        if place in self._statuses:
+            return HttpError(self._statuses.pop(place), "scripted")
+        parts = [say(reply)] if isinstance(reply, str) else reply
+        text = "".join(part.get("text", "") for part in parts)
+        fault = next((fault for ending, fault in _ENDINGS.items() if text.endswith(ending)), None)
+        return ModelReply(
+            text,
+            reasoning="".join(part.get("reasoning", "") for part in parts),
+            tool_calls=[ToolCall(part["name"], part["arguments"], part["id"]) for part in parts if "name" in part],
+            fault=fault,
+            after=text if fault else "",
+            hold=_Pause(partial(self._pause_reply, place)),
+            input_tokens=INPUT_TOKENS,
+            output_tokens=OUTPUT_TOKENS,
+        )
 
 
-def _choose(messages: str | list[Json]) -> tuple[str, Reply]:
+def _choose(request: ModelRequest) -> tuple[str, Reply]:
     """Return the place and the reply that come next in a conversation."""
-    if isinstance(messages, str):
-        messages = [{"role": "user", "content": messages}]
-    asked = [index for index, message in enumerate(messages) if message.get("role") == "user"]
-    content = messages[asked[-1]]["content"]
-    prompt = content if isinstance(content, str) else "".join(part.get("text", "") for part in content)
-    if not prompt.startswith('{"script"'):
-        return "model", f"{len(asked)}: {prompt}"
-    plan = json.loads(prompt)
-    ids = re.findall(r'"call_(\d+)_\w+"', json.dumps(messages[asked[-1] + 1 :]))
-    turn = max(map(int, ids), default=-1) + 1
+    asked = sorted({part.position for part in request.parts if part.role == "user"})
+    if not request.prompt.startswith('{"script"'):
+        return "model", f"{len(asked)}: {request.prompt}"
+    plan = json.loads(request.prompt)
+    ids = " ".join(part.call_id for part in request.parts if part.position > asked[-1])
+    turn = max(map(int, re.findall(r"call_(\d+)_", ids)), default=-1) + 1
     reply = plan["replies"][turn]
     if not isinstance(reply, str):
         reply = [{**each, "id": f"call_{turn}_{uuid4().hex[:12]}"} for each in reply]
     return f"{plan['script']}/model/{turn}", reply
 
 
-def _cut_off(reply: Reply) -> str:
-    """Return the finish reason that the end of a text asks for, as "[length]" does."""
-    return next((each for each in ("length", "content_filter") if str(reply).endswith(f"[{each}]")), "")
-
-
-def _words(text: str) -> list[str]:
-    return re.findall(r"\s*\S+\s*", text)
-
-
-def _completion(model: str, reply: Reply) -> tuple[Json, list[Json]]:
-    """Return a reply as a chat completion, and as its chunks."""
-    head = {"id": f"chatcmpl-{uuid4().hex}", "created": 1_700_000_000, "model": model}
-    usage = {"prompt_tokens": INPUT_TOKENS, "completion_tokens": OUTPUT_TOKENS, "total_tokens": TOKENS}
-    message: Json
-    deltas: list[Json]
-    if isinstance(reply, str):
-        reason, message, deltas = "stop", {"content": reply}, [{"content": word} for word in _words(reply)]
-    else:
-        calls = [
-            {"id": each["id"], "type": "function", "function": {"name": each["name"], "arguments": each["arguments"]}}
-            for each in reply
-        ]
-        reason, message = "tool_calls", {"content": None, "tool_calls": calls}
-        deltas = [{"tool_calls": [{"index": index, **each}]} for index, each in enumerate(calls)]
-    reason = _cut_off(reply) or reason
-    chunks: list[Json] = [
-        *({"choices": [{"index": 0, "delta": {"role": "assistant", **delta}}]} for delta in deltas),
-        {"choices": [{"index": 0, "delta": {}, "finish_reason": reason}]},
-        {"choices": [], "usage": usage},
-    ]
-    choice = {"index": 0, "message": {"role": "assistant", **message}, "finish_reason": reason}
-    whole = {**head, "object": "chat.completion", "choices": [choice], "usage": usage}
-    return whole, [{**head, "object": "chat.completion.chunk", **chunk} for chunk in chunks]
-
-
-def _item(part: Json) -> Json:
-    if "text" in part:
-        text = {"type": "output_text", "text": part["text"], "annotations": []}
-        return {"type": "message", "role": "assistant", "content": [text]}
-    if "reasoning" in part:
-        return {"type": "reasoning", "summary": [{"type": "summary_text", "text": part["reasoning"]}]}
-    return {"type": "function_call", "call_id": part["id"], "name": part["name"], "arguments": part["arguments"]}
-
-
-def _response(model: str, reply: Reply) -> tuple[Json, list[Json]]:
-    """Return a reply in the form of the Responses API, and as its events."""
-    head = {"id": f"resp_{uuid4().hex}", "object": "response", "created_at": 1_700_000_000, "model": model}
-    head |= {"parallel_tool_calls": True, "tool_choice": "auto", "tools": []}
-    items = [*map(_item, [say(reply)] if isinstance(reply, str) else reply)]
-    items = [{**item, "id": f"item_{uuid4().hex}", "status": "completed"} for item in items]
-    usage = {
-        "input_tokens": INPUT_TOKENS,
-        "output_tokens": OUTPUT_TOKENS,
-        "total_tokens": TOKENS,
-        "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
-        "output_tokens_details": {"reasoning_tokens": 0},
-    }
-    whole = {**head, "status": "completed", "output": items, "usage": usage}
-    if reason := _cut_off(reply).replace("length", "max_output_tokens"):
-        whole |= {"status": "incomplete", "incomplete_details": {"reason": reason}}
-    events: list[Json] = [{"type": "response.created", "response": {**head, "status": "in_progress", "output": []}}]
-    for index, item in enumerate(items):
-        at = {"output_index": index, "item_id": item["id"]}
-        if item["type"] == "message":
-            empty: Json = {"content": []}
-            deltas: list[Json] = [
-                {"type": "response.output_text.delta", "content_index": 0, "delta": word, "logprobs": [], **at}
-                for word in _words(item["content"][0]["text"])
-            ]
-        elif item["type"] == "reasoning":
-            empty, [summary] = {"summary": []}, item["summary"]
-            deltas = [
-                {"type": "response.reasoning_summary_text.delta", "summary_index": 0, "delta": summary["text"], **at}
-            ]
-        else:
-            empty = {"arguments": ""}
-            deltas = [{"type": "response.function_call_arguments.delta", "delta": item["arguments"], **at}]
-        events += [
-            {"type": "response.output_item.added", "output_index": index, "item": {**item, **empty}},
-            *deltas,
-            {"type": "response.output_item.done", "output_index": index, "item": item},
-        ]
-    events.append({"type": f"response.{whole['status']}", "response": whole})
-    return whole, [{**event, "sequence_number": number} for number, event in enumerate(events)]
-
-
 @contextmanager
 def scripted_model() -> Iterator[ScriptedModel]:
     """Run the server in a thread. Point clients at it with its `environment`."""
-    [port] = free_ports(1)
-    model, loop = ScriptedModel(port), asyncio.new_event_loop()
-
-    async def start() -> web.ServerRunner:
-        runner = web.ServerRunner(web.Server(model.respond, handler_cancellation=True), shutdown_timeout=0.1)
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", port).start()
-        return runner
-
-    runner = loop.run_until_complete(start())
-    (thread := threading.Thread(target=loop.run_forever, name="scripted model")).start()
+    model = ScriptedModel()
+    thread = ServerThread(model)
+    model.environment = {"OPENAI_BASE_URL": f"{thread.url}/v1", "OPENAI_API_KEY": "test"}
     try:
         yield model
     finally:
-        asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+        thread.stop()

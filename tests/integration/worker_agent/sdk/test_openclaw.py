@@ -26,7 +26,7 @@ from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import openclaw
 from worker_agent.examples.models import ANTHROPIC_MODEL, OPENAI_MODEL
 from worker_agent.examples.openclaw import SECRET_HEADER, WAKE_EARLY
-from worker_agent.testing import StandInModel
+from worker_agent.testing import ModelRequest, StandInModel
 
 pytestmark = [pytest.mark.models, pytest.mark.timeout(20 * WAIT_S)]  # The first run downloads 650 MB.
 
@@ -35,9 +35,10 @@ PUBLIC_URL = "https://claw.example"
 OWNER, STRANGER = 7, 8
 
 
-def choose(messages: list[Json]) -> tuple[str, Reply]:
+def choose(request: ModelRequest) -> tuple[str, Reply]:
     """Answer "say:WORD" with the word in capitals, at the place WORD, and "at:TIME" with a new cron job."""
-    messages = [each for each in messages if "BEGIN_OPENCLAW_INTERNAL_CONTEXT" not in str(each["content"])[:80]]
+    sent = request.body["messages"]
+    messages = [each for each in sent if "BEGIN_OPENCLAW_INTERNAL_CONTEXT" not in str(each["content"])[:80]]
     text = str([each for each in messages if each["role"] == "user"][-1]["content"])
     if "Ring the bell" in text:
         return "bell", "Ring."

@@ -14,7 +14,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import interrupt
 
 from tests.support.apps.frameworks import app
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import BlockingContext, Context
 from worker_agent.integrations.langgraph import durable
 

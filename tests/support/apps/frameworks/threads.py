@@ -20,7 +20,7 @@ from pydantic_ai.messages import PartDeltaEvent, PartStartEvent, TextPart, TextP
 
 from coordinator.client import records
 from tests.support.apps.frameworks import app
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import Context, current_context
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run, run_streamed

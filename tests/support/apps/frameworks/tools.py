@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-from tests.support.servers.scripted_model import visit
+from tests.support.servers.visits import visit
 from worker_agent import Context, Outage, Throttled, current_context
 
 

@@ -211,7 +211,7 @@ async def test_an_oversized_message_fails_one_turn(
     tester: AppTester, model: ScriptedModel, task: str, job: str, files: list[File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Later turns get its first 4,000 characters, and the whole of a message that was answered."""
-    monkeypatch.setattr(model, "request_chars_max", 500_000)
+    monkeypatch.setattr(model, "context_tokens", 125_000)
     await reply(tester, task, answered := script(job, "ok", "y" * 5_000))
     with pytest.raises(TaskFailed):
         await reply(tester, task, "x" * 600_000, attachments=files)
@@ -226,7 +226,7 @@ async def test_a_framework_trims_a_full_history(
     model: ScriptedModel, framework: str, job: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What the guide recommends lets a thread go on after its answered messages have filled the context."""
-    monkeypatch.setattr(model, "request_chars_max", 50_000)
+    monkeypatch.setattr(model, "context_tokens", 12_500)
     trims = False
 
     @wrap_model_call  # type: ignore[untyped-decorator]

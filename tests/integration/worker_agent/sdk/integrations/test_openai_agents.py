@@ -31,7 +31,11 @@ from worker_agent.integrations.openai_agents import StateSession, run, run_strea
 @pytest.mark.parametrize("stream", [True, False])
 async def test_a_handoff_keeps_the_agents_and_their_steps(model: ScriptedModel, job: str, stream: bool) -> None:
     async with AsyncOpenAI() as client:
-        billing = Agent(name="billing", model=agents.OpenAIChatCompletionsModel("gpt-4o", client), tools=[pay])
+        chat = agents.OpenAIChatCompletionsModel("gpt-4o", client)
+        # The SDK asks for the usage of a stream only at OpenAI's own address.
+        billing = Agent(
+            name="billing", model=chat, model_settings=agents.ModelSettings(include_usage=True), tools=[pay]
+        )
         triage = Agent(name="triage", model="gpt-4o", handoffs=[billing])
         message = script(job, [call("transfer_to_billing")], [call("pay", place=f"{job}/pay")], "paid")
 

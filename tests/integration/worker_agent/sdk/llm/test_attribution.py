@@ -21,7 +21,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
-from tests.support.servers.llm import HI, TOKENS, Provider, failure
+from tests.support.servers.llm import HI, STREAM, TOKENS, Provider, failure
 from worker_agent import App, Context, Throttled, current_context
 from worker_agent.runtime import metrics
 from worker_agent.runtime.metering import meter
@@ -59,11 +59,11 @@ def callers(provider: Provider, client: openai.OpenAI) -> list[Callable[[], str]
     post = partial(requests.post, f"{provider.url}/chat/completions", timeout=60)
 
     def stream() -> str:
-        chunks = client.chat.completions.create(model="gpt-5.2", messages=[HI], stream=True)
+        chunks = client.chat.completions.create(model="gpt-5.2", messages=[HI], **STREAM)
         return "".join(each.choices[0].delta.content or "" for each in chunks if each.choices and each.choices[0].delta)
 
     def stream_with_requests() -> str:
-        with post(json=CHAT | {"stream": True}, stream=True) as response:
+        with post(json=CHAT | STREAM, stream=True) as response:
             events = [json.loads(line[6:]) for line in response.iter_lines(None) if line.startswith(b"data: {")]
         return "".join(choice.get("delta", {}).get("content", "") for each in events for choice in each["choices"])
 
@@ -120,7 +120,7 @@ async def test_calls_that_block_the_event_loop_are_charged_afterwards(
 
     async def ask() -> str:
         async with openai.AsyncOpenAI(base_url=provider.url, api_key="sk-own") as client:
-            chunks = await client.chat.completions.create(model="gpt-5.2", messages=[HI], stream=True)
+            chunks = await client.chat.completions.create(model="gpt-5.2", messages=[HI], **STREAM)
             return "HI" if [each async for each in chunks] else ""
 
     async def handler() -> list[str]:
@@ -193,7 +193,7 @@ async def test_what_cannot_be_metered_is_unattributed_unless_the_app_reserves(
 
     calls: list[Callable[[], Any]] = [
         lambda: asyncio.to_thread(blocking.post, "/videos", body={}, cast_to=object),
-        lambda: asyncio.to_thread(lambda: opener.open(url, b"").close()),
+        lambda: asyncio.to_thread(lambda: opener.open(url, json.dumps(CHAT).encode()).close()),
         through_aiohttp,
     ]
     metrics.drain()

@@ -18,7 +18,7 @@ from aiohttp import web
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
-from tests.support.servers.llm import HI, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
+from tests.support.servers.llm import HI, STREAM, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
 from worker_agent import Throttled, current_context
 from worker_agent.runtime import metrics
 
@@ -65,9 +65,9 @@ async def test_shared_clients_charge_each_user(
 ) -> None:
     calls: list[Callable[[], Any]] = [
         lambda: client.chat.completions.create(**CHAT),
-        lambda: drain(client.chat.completions.create(**CHAT, stream=True)),
+        lambda: drain(client.chat.completions.create(**CHAT, **STREAM)),
         lambda: blocking.chat.completions.create(**CHAT),
-        lambda: list(blocking.chat.completions.create(**CHAT, stream=True)),
+        lambda: list(blocking.chat.completions.create(**CHAT, **STREAM)),
     ]
     metrics.drain()
     await asyncio.gather(*(tasks.call(call, f"user{n}") for n in range(4) for call in calls[: n + 1]))
@@ -213,7 +213,7 @@ async def test_an_abandoned_stream_is_not_cheaper(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI, ending: str
 ) -> None:
     provider.script.append(held := HeldStream("stop" if ending == "close after the text" else None))
-    request, streams = CHAT | {"stream": True, "max_tokens": 9_000}, []
+    request, streams = CHAT | {"stream": True, "max_completion_tokens": 9_000}, []
 
     async def handler() -> None:
         streams.append(stream := await client.chat.completions.create(**request))
@@ -240,14 +240,14 @@ async def test_an_abandoned_stream_is_not_cheaper(
 
 
 @pytest.mark.parametrize(
-    "limit", [{"max_tokens": 1e6}, {"max_tokens": "9"}, {"max_tokens": -1}, {"extra_body": {"n": 2.0}}]
+    "limit", [{"max_tokens": 1.5}, {"max_tokens": "9"}, {"max_tokens": -1}, {"extra_body": {"n": 2.0}}]
 )
 async def test_a_strange_limit_is_left_to_the_provider(
     tasks: Tasks, provider: Provider, claude: anthropic.AsyncAnthropic, limit: dict[str, Any]
 ) -> None:
-    provider.script.append(web.json_response(MESSAGE))
-    await tasks.call(lambda: claude.with_options(max_retries=0).messages.create(**CLAUDE | limit, timeout=60))
-    assert tasks.tokens_used["ann"] == 31
+    with pytest.raises(anthropic.BadRequestError):
+        await tasks.call(lambda: claude.with_options(max_retries=0).messages.create(**CLAUDE | limit, timeout=60))
+    assert (len(provider.refusals), tasks.tokens_used["ann"]) == (1, 0)
 
 
 async def test_a_swallowed_refusal_still_throttles(tasks: Tasks, provider: Provider, blocking: openai.OpenAI) -> None:

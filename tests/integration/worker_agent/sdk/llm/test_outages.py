@@ -24,7 +24,7 @@ from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusa
 from worker_agent.runtime.outages import classify, find_outage
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 
-CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI], "max_tokens": 9}
+CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
 
 
 def with_openai(url: str, timeout_s: float = 60, stream: bool = False) -> None:
@@ -34,7 +34,7 @@ def with_openai(url: str, timeout_s: float = 60, stream: bool = False) -> None:
 
 async def with_anthropic(url: str, timeout_s: float = 60, stream: bool = False) -> None:
     async with anthropic.AsyncAnthropic(base_url=url, api_key=KEY, max_retries=0, timeout=timeout_s) as client:
-        async for _ in await client.messages.create(**CHAT, stream=stream):
+        async for _ in await client.messages.create(**CHAT, max_tokens=9, stream=stream):
             pass
 
 

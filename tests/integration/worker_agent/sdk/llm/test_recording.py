@@ -11,14 +11,15 @@ import requests
 
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
-from tests.support.servers.llm import TOKENS, Provider, events, failure
+from tests.support.servers.llm import STREAM, TOKENS, Provider, events, failure
 from worker_agent import Throttled, current_context
 from worker_agent.errors import Outage
 from worker_agent.runtime.invoke import invoke
 
 
 def chat(text: str, stream: bool) -> dict[str, Any]:
-    return {"model": "gpt-5.2", "messages": [{"role": "user", "content": text}], "stream": stream}
+    request = {"model": "gpt-5.2", "messages": [{"role": "user", "content": text}], "stream": False}
+    return request | STREAM if stream else request
 
 
 async def with_openai(url: str, body: dict[str, Any]) -> str:
@@ -92,7 +93,7 @@ async def test_a_step_that_its_quota_interrupts_keeps_its_replies(tasks: Tasks, 
     def agent() -> None:
         with httpx.Client() as client:
             for text in "ab":
-                client.post(f"{provider.url}/chat/completions", json=chat(text, False) | {"max_tokens": 50})
+                client.post(f"{provider.url}/chat/completions", json=chat(text, False) | {"max_completion_tokens": 50})
 
     tasks.token_budgets["ann"] = 40
     with pytest.raises(Throttled):

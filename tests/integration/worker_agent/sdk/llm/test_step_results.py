@@ -41,7 +41,11 @@ CALLS: dict[str, tuple[Callable[[Any], Any], dict[str, Any], dict[str, Any]]] = 
     "chat": (lambda client: client.chat.completions.create, CHAT, COMPLETION),
     "chat.parse": (lambda client: client.chat.completions.parse, CHAT | {"response_format": City}, COMPLETION),
     "responses": (lambda client: client.responses.create, {"model": "m", "input": "hi"}, OUTPUT),
-    "responses.parse": (lambda client: client.responses.parse, {"model": "m", "text_format": City}, OUTPUT),
+    "responses.parse": (
+        lambda client: client.responses.parse,
+        {"model": "m", "input": "hi", "text_format": City},
+        OUTPUT,
+    ),
     "embeddings": (lambda client: client.embeddings.create, {"model": "m", "input": "hi"}, EMBEDDING),
     "messages": (lambda client: client.messages.create, CLAUDE, BLOCKS),
     "messages.parse": (lambda client: client.messages.parse, CLAUDE | {"output_format": City}, BLOCKS),
