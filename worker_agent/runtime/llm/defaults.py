@@ -15,7 +15,12 @@ PLAIN_TOKENS = 4_096
 _REASONING_MODEL = re.compile(r"(?:^|/)(?:gpt-[5-9]|o[1-9])(?!.*(?:chat|search))")
 
 
+def is_openai_reasoning_model(name: object) -> bool:
+    """Return whether a name is that of one of OpenAI's reasoning models, at any address."""
+    return bool(_REASONING_MODEL.search(str(name)))
+
+
 def reply_tokens(settings: LlmSettings, body: Mapping[str, Any]) -> int:
     """Return the token limit for a request through the proxy that sets none."""
-    thinks = body.get("reasoning_effort") or body.get("reasoning") or _REASONING_MODEL.search(str(body.get("model")))
+    thinks = body.get("reasoning_effort") or body.get("reasoning") or is_openai_reasoning_model(body.get("model"))
     return settings.reply_tokens_max or (THINKING_TOKENS if thinks else PLAIN_TOKENS)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from worker_agent.runtime.llm.accounts import OPENAI, Account, Api
-from worker_agent.runtime.llm.defaults import reply_tokens
+from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.exchange import Exchange
@@ -118,7 +118,7 @@ class Upstream:
             route,
             asked,
             reply_tokens=reply_tokens(self._endpoint.settings, asked),
-            is_openai_model=is_openai_model,
+            is_openai_model=is_openai_model or is_openai_reasoning_model(asked.get("model")),
         )
         metered = None
         if route.is_metered:
