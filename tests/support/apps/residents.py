@@ -41,7 +41,7 @@ def beacon(url):
 
 def ask_model(text):
     messages = [{"role": "user", "content": text}]
-    body = json.dumps({"model": os.environ["MODEL"], "messages": messages, "max_tokens": 50}).encode()
+    body = json.dumps({"model": os.environ["MODEL"], "messages": messages, "max_completion_tokens": 50}).encode()
     headers = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
     request = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
     return json.load(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request))

@@ -44,7 +44,7 @@ async def test_calls_are_charged_once_and_the_key_ends_with_the_block(tasks: Tas
     assert (tasks.tokens_used["ann"], provider.authorization) == (3 * TOKENS, f"Bearer {KEY}")
     assert provider.requests[1] == CHAT | {
         "stream": True,
-        "max_tokens": 32_768,
+        "max_completion_tokens": 32_768,
         "stream_options": {"include_usage": True},
     }
 
@@ -100,7 +100,10 @@ async def test_disconnecting_before_the_usage_saves_nothing(
 
     async def handler() -> None:
         async with current_context().llm.proxy() as proxy:
-            url, body = f"{proxy.base_url}/chat/completions", CHAT | {"stream": True, "max_tokens": 9_000, "n": 2}
+            url, body = (
+                f"{proxy.base_url}/chat/completions",
+                CHAT | {"stream": True, "max_completion_tokens": 9_000, "n": 2},
+            )
             async with aiohttp.request(
                 "POST", url, json=body, headers={"Authorization": f"Bearer {proxy.api_key}"}
             ) as r:
@@ -140,7 +143,7 @@ async def test_a_program_that_has_made_calls_waits_for_its_quota(tasks: Tasks) -
 async def test_cancelling_the_task_does_not_make_a_call_cheaper(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
         async with current_context().llm.proxy() as proxy:
-            url, body = f"{proxy.base_url}/chat/completions", CHAT | {"stream": True, "max_tokens": 9_000}
+            url, body = f"{proxy.base_url}/chat/completions", CHAT | {"stream": True, "max_completion_tokens": 9_000}
             async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {proxy.api_key}"}):
                 tasks.cancel("task")
                 await asyncio.Event().wait()
