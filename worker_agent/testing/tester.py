@@ -98,8 +98,6 @@ class AppTester:
         directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
         weakref.finalize(self, remove_tree, directory)
         config = config or ClusterConfig()
-        if model is not None:
-            config = replace(config, llm=replace(config.llm, base_url="", api_key="", api_key_file=""))
         self._settings = SdkSettings.from_config(config, directory)
         self._runner = Runner(app, self._settings)
         self._cluster = self._cluster_type(app, config, self._start_attempt)

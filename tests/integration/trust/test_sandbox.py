@@ -21,7 +21,7 @@ import psutil
 import pytest
 
 from coordinator.client import ClusterClient, TaskHandle
-from coordinator.common.config.sdk import SandboxSettings
+from coordinator.common.config.sdk import LlmSettings, SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.dev.local_cluster import LocalCluster
@@ -170,7 +170,7 @@ def test_a_program_calls_the_model_as_its_user_and_cannot_pose_as_it(
 ) -> None:
     port = model.environment["OPENAI_BASE_URL"].split(":")[2].removesuffix("/v1")
     impostor, _ = hold(client, f"python3 -u -m http.server --bind :: {port}")
-    body = json.dumps({"model": "gpt-5.2", "messages": [{"role": "user", "content": "hi"}]})
+    body = json.dumps({"model": LlmSettings().model, "messages": [{"role": "user", "content": "hi"}]})
     script = f"curl -f $OPENAI_BASE_URL/chat/completions -H \"Authorization: Bearer $OPENAI_API_KEY\" -d '{body}'"
     result = client.tasks.submit(sandbox.with_model, {"script": script}, user=(user := unique_name("ann"))).result(
         WAIT_S

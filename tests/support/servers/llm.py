@@ -16,6 +16,7 @@ from typing import Any
 
 from aiohttp import web
 
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.dev.ports import free_ports
 from worker_agent import App, BlockingContext, Context
 from worker_agent.runtime.metering.meter import REPORT_INTERVAL_S
@@ -30,6 +31,8 @@ TOKENS = 42
 STALLED_WORDS = ["one ", "two ", "and ", "ten "]
 STALLED_TOKENS = 11
 """The estimate of the prompt "stall", and those words."""
+MODEL = LlmSettings().model
+"""The one that a proxy allows by default."""
 HI: Any = {"role": "user", "content": "hi"}
 STREAM: dict[str, Any] = {"stream": True, "stream_options": {"include_usage": True}}
 """Chat Completions reports the usage of a stream only on request."""

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
-from aiohttp import web
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.client import File
@@ -16,10 +15,9 @@ from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.features.threads.drafts import Addition, Drafts
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from tests.support.apps import threads
-from tests.support.servers.llm import Provider, events
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model
 from worker_agent import App, Context
-from worker_agent.testing import AppTester
+from worker_agent.testing import AppTester, ModelReply, StandInModel
 
 
 @pytest.fixture
@@ -79,7 +77,7 @@ async def test_tool_calls_and_approvals_are_stored_once(tester: AppTester, model
     assert roles == ["user", *("assistant", "tool") * 2, "assistant", "user", "assistant", "user"]
 
 
-async def test_reasoning_is_kept_and_other_calls_are_private(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reasoning_is_kept_and_other_calls_are_private() -> None:
     app = App()
 
     @app.task(serial="thread")
@@ -87,10 +85,8 @@ async def test_reasoning_is_kept_and_other_calls_are_private(monkeypatch: pytest
         await ctx.llm.chat(f"Is this safe? {message}")
         return (await ctx.llm.chat(message)).text
 
-    async with Provider().serving() as provider, AppTester(app) as tester:
-        monkeypatch.setenv("OPENAI_BASE_URL", provider.url)
-        provider.script.append(web.json_response({"choices": [{"message": {"content": "safe"}}]}))
-        provider.script.append(events({"reasoning_content": "Hm"}, {"reasoning_content": "m."}, {"content": "Yes"}))
+    model = StandInModel(["safe", ModelReply("Yes", reasoning="Hmm.")])
+    async with AppTester(app, model=model) as tester:
         await say(tester, "work", "hi")
         assert [(each.text, each.reasoning) for each in tester.transcript("a", user="ann")[1:-1]] == [("Yes", "Hmm.")]
 

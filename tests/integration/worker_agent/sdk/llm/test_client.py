@@ -54,9 +54,9 @@ async def ask(tester: AppTester, user: str = "ann", task_id: str = "", **request
 
 async def test_calls_share_a_connection_and_are_charged_and_measured(tester: AppTester, provider: Provider) -> None:
     metrics.drain()
-    assert (await ask(tester, stream=True))["text"] == (await ask(tester, top_k=3))["text"] == "HI"
+    assert (await ask(tester, stream=True))["text"] == (await ask(tester, seed=3))["text"] == "HI"
     messages = [{"role": "user", "content": "hi"}]
-    assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "top_k": 3, "stream": False} | THINKING
+    assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "seed": 3, "stream": False} | THINKING
     assert await tester.run("ask_blocking", user="ann") == "AB"
     assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
     assert tester.tokens_used["ann"] == 4 * TOKENS
@@ -371,8 +371,8 @@ async def test_bad_input_sends_and_charges_nothing(tester: AppTester, provider: 
 
 
 async def test_extra_body_is_merged_into_the_request(tester: AppTester, provider: Provider) -> None:
-    await ask(tester, top_k=3, max_tokens=5)
-    await ask(tester, extra_body={"top_k": 3, "max_tokens": 5})
+    await ask(tester, model="qwen3", top_k=3, max_tokens=5)
+    await ask(tester, model="qwen3", extra_body={"top_k": 3, "max_tokens": 5})
     assert provider.requests[0] == provider.requests[1]
 
 

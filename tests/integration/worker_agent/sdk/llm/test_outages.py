@@ -17,14 +17,14 @@ from aiohttp import web
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.integration.worker_agent.sdk.llm.test_other_clients import openai_agent, pydantic_agent
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
-from tests.support.servers.llm import HI, Provider, failure, sse, stream_of
+from tests.support.servers.llm import HI, MODEL, Provider, failure, sse, stream_of
 from worker_agent import PermanentError, current_context
 from worker_agent.errors import Outage
 from worker_agent.runtime.llm.errors import ModelError, ModelOutage, ModelRefusal, describe_fault
 from worker_agent.runtime.outages import classify, find_outage
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 
-CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
+CHAT: dict[str, Any] = {"model": MODEL, "messages": [HI]}
 
 
 def with_openai(url: str, timeout_s: float = 60, stream: bool = False) -> None:

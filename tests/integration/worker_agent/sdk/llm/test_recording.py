@@ -11,14 +11,14 @@ import requests
 
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
-from tests.support.servers.llm import STREAM, TOKENS, Provider, events, failure
+from tests.support.servers.llm import MODEL, STREAM, TOKENS, Provider, events, failure
 from worker_agent import Throttled, current_context
 from worker_agent.errors import Outage
 from worker_agent.runtime.invoke import invoke
 
 
 def chat(text: str, stream: bool) -> dict[str, Any]:
-    request = {"model": "gpt-5.2", "messages": [{"role": "user", "content": text}], "stream": False}
+    request = {"model": MODEL, "messages": [{"role": "user", "content": text}], "stream": False}
     return request | STREAM if stream else request
 
 

@@ -14,6 +14,8 @@ from langchain.chat_models import init_chat_model
 from pydantic import BaseModel
 from pydantic_ai import Agent, BinaryContent, NativeOutput
 
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
 from worker_agent import App, Context
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel, ToolCall
 
@@ -149,7 +151,7 @@ async def test_the_tester_redirects_ctx_llm_and_a_client_that_was_created_at_imp
 
     @app.task()
     async def ask(ctx: Context) -> list[str]:
-        return [(await ctx.llm.chat("first", model="qwen3")).text, await ctx.step("own", call_own_client)]
+        return [(await ctx.llm.chat("first")).text, await ctx.step("own", call_own_client)]
 
     model = StandInModel(["one", "two"])
     async with client, AppTester(app, model=model) as tester:
@@ -159,3 +161,21 @@ async def test_the_tester_redirects_ctx_llm_and_a_client_that_was_created_at_imp
     assert [request.prompt for request in model.requests] == ["first", "second"]
     assert len(tester.model_calls) == 2
     assert os.environ["OPENAI_API_KEY"] == "real"
+
+
+@pytest.mark.parametrize(("base_url", "api"), [("", "responses"), ("http://gpu.example/v1", "chat")])
+async def test_a_bare_name_keeps_its_api_and_the_configured_key_is_not_used(
+    monkeypatch: pytest.MonkeyPatch, base_url: str, api: str
+) -> None:
+    monkeypatch.delenv("OPENAI_BASE_URL", raising=False)
+    app = App()
+
+    @app.task()
+    async def ask(ctx: Context) -> str:
+        return (await ctx.llm.chat("hi")).text
+
+    model = StandInModel(["Hello"])
+    config = ClusterConfig(llm=LlmSettings(base_url=base_url, api_key="real"))
+    async with AppTester(app, config, model=model) as tester:
+        assert await tester.run(ask, user="ann") == "Hello"
+    assert [(request.api, request.api_key) for request in model.requests] == [(api, "stand-in")]
