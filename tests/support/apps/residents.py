@@ -11,6 +11,7 @@ from typing import Any
 
 import httpx
 
+from coordinator.common.config.sdk import LlmSettings
 from worker_agent import App, Context, ResidentSetup, current_context
 
 PROGRAM = r"""
@@ -113,7 +114,7 @@ other = app.resident("other", command=[sys.executable, "-S", "-c", PROGRAM], por
 async def configure(setup: ResidentSetup) -> dict[str, str]:
     if await setup.secret("key") == "crash the handler":
         os._exit(1)
-    return {"SECRET": await setup.secret("key") or "", "MODEL": await setup.state.get("model", "gpt-5.2")}
+    return {"SECRET": await setup.secret("key") or "", "MODEL": await setup.state.get("model", LlmSettings().model)}
 
 
 @notes.before_sleep

@@ -13,7 +13,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.api.records import ResidentInfo
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.sdk import PriceSettings
+from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.model.scope import Scope
@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, bubblewrap: None) -> Itera
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(
             config,
-            llm=replace(config.llm, prices=(PriceSettings("gpt-5.2", 1_000, 1_000),)),
+            llm=replace(config.llm, prices=(PriceSettings(config.llm.model, 1_000, 1_000),)),
             alerts=replace(config.alerts, interval_s=1),
         )
 
@@ -73,7 +73,7 @@ def wait_metrics(client: ClusterClient, **expected: float) -> None:
 
 def test_an_awake_resident_shows_its_usage_and_holds_no_slot(cluster: LocalCluster) -> None:
     client, user = cluster.client(), unique_name("ann")
-    client.state.put(user, "model", b'"gpt-5.2"')
+    client.state.put(user, "model", json.dumps(LlmSettings().model).encode())
     tell(client, user, ask="hello")
     wait_until(lambda: client.residents.get("notes", user=user).tokens, "the model call is counted")
     first = wait_state(client, user, "idle")

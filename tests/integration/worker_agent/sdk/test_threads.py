@@ -61,7 +61,7 @@ async def test_tool_calls_and_approvals_are_stored_once(tester: AppTester, model
     turn = await say(tester, "agent", prompt)
     await say(tester, "chat", "still there?")
     assert [each["content"] for each in model.requests[-1]["messages"][1:]] == [
-        *("", "done", "", OUTCOME_UNKNOWN, "still there?")
+        *(None, "done", None, OUTCOME_UNKNOWN, "still there?")
     ]
     await tester.signal(turn, "send", sender="user")
     assert shown(tester)[1:] == [

@@ -58,11 +58,12 @@ async def test_calls_share_a_connection_and_are_charged_and_measured(tester: App
     messages = [{"role": "user", "content": "hi"}]
     assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "seed": 3, "stream": False} | THINKING
     assert await tester.run("ask_blocking", user="ann") == "AB"
-    assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
+    # Chat has one pool, and completions have another.
+    assert (len(provider.connections), provider.authorization) == (2, f"Bearer {KEY}")
     assert tester.tokens_used["ann"] == 4 * TOKENS
     recorded = {name: (total, count) for _, name, total, count in metrics.drain()}
     assert recorded["gpt_tokens_per_min"] == (4 * TOKENS, 4)
-    assert recorded["gpt_rate_limit_percent"] == (2 * 75, 2)
+    assert recorded["gpt_rate_limit_percent"] == (4 * 75, 4)
     assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
 
 
