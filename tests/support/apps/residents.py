@@ -11,6 +11,7 @@ from typing import Any
 
 import httpx
 
+from coordinator.common.config.sdk import LlmSettings
 from worker_agent import App, Context, ResidentSetup, current_context
 
 PROGRAM = r"""
@@ -41,7 +42,7 @@ def beacon(url):
 
 def ask_model(text):
     messages = [{"role": "user", "content": text}]
-    body = json.dumps({"model": os.environ["MODEL"], "messages": messages, "max_tokens": 50}).encode()
+    body = json.dumps({"model": os.environ["MODEL"], "messages": messages, "max_completion_tokens": 50}).encode()
     headers = {"Authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
     request = urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body, headers)
     return json.load(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request))
@@ -113,7 +114,7 @@ other = app.resident("other", command=[sys.executable, "-S", "-c", PROGRAM], por
 async def configure(setup: ResidentSetup) -> dict[str, str]:
     if await setup.secret("key") == "crash the handler":
         os._exit(1)
-    return {"SECRET": await setup.secret("key") or "", "MODEL": await setup.state.get("model", "gpt-5.2")}
+    return {"SECRET": await setup.secret("key") or "", "MODEL": await setup.state.get("model", LlmSettings().model)}
 
 
 @notes.before_sleep

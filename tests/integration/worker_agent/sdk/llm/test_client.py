@@ -20,7 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
-from worker_agent import App, ModelError, PermanentError, Throttled, current_context
+from worker_agent import App, ModelError, PermanentError, current_context
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm.chat import loading
@@ -54,15 +54,16 @@ async def ask(tester: AppTester, user: str = "ann", task_id: str = "", **request
 
 async def test_calls_share_a_connection_and_are_charged_and_measured(tester: AppTester, provider: Provider) -> None:
     metrics.drain()
-    assert (await ask(tester, stream=True))["text"] == (await ask(tester, top_k=3))["text"] == "HI"
+    assert (await ask(tester, stream=True))["text"] == (await ask(tester, seed=3))["text"] == "HI"
     messages = [{"role": "user", "content": "hi"}]
-    assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "top_k": 3, "stream": False} | THINKING
+    assert provider.requests[1] == {"model": OPENAI_MODEL, "messages": messages, "seed": 3, "stream": False} | THINKING
     assert await tester.run("ask_blocking", user="ann") == "AB"
-    assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
+    # Chat has one pool, and completions have another.
+    assert (len(provider.connections), provider.authorization) == (2, f"Bearer {KEY}")
     assert tester.tokens_used["ann"] == 4 * TOKENS
     recorded = {name: (total, count) for _, name, total, count in metrics.drain()}
     assert recorded["gpt_tokens_per_min"] == (4 * TOKENS, 4)
-    assert recorded["gpt_rate_limit_percent"] == (2 * 75, 2)
+    assert recorded["gpt_rate_limit_percent"] == (4 * 75, 4)
     assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
 
 
@@ -123,11 +124,9 @@ async def test_caching_errors_name_the_argument(tester: AppTester, user: str, ca
         await ask(tester, user, cache_ttl_s=cache_ttl_s)
 
 
-async def test_concurrent_calls_keep_their_replies_when_one_is_throttled(tester: AppTester, provider: Provider) -> None:
+async def test_a_call_beyond_the_budget_waits_for_the_open_ones(tester: AppTester, provider: Provider) -> None:
+    """Throttling the task at once would abandon their replies."""
     tester.token_budgets["ann"] = 200  # Two reservations at a time.
-    with pytest.raises(Throttled):
-        await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t")
-    assert tester.tokens_used["ann"] == 2 * TOKENS
     assert await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t") == list("ABC")
     assert len(provider.requests) == 3
 
@@ -373,8 +372,8 @@ async def test_bad_input_sends_and_charges_nothing(tester: AppTester, provider: 
 
 
 async def test_extra_body_is_merged_into_the_request(tester: AppTester, provider: Provider) -> None:
-    await ask(tester, top_k=3, max_tokens=5)
-    await ask(tester, extra_body={"top_k": 3, "max_tokens": 5})
+    await ask(tester, model="qwen3", top_k=3, max_tokens=5)
+    await ask(tester, model="qwen3", extra_body={"top_k": 3, "max_tokens": 5})
     assert provider.requests[0] == provider.requests[1]
 
 

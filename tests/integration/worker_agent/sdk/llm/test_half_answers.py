@@ -14,12 +14,12 @@ from aiohttp import web
 
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
-from tests.support.servers.llm import HI, TOKENS, USAGE, Provider, events
+from tests.support.servers.llm import HI, MODEL, TOKENS, USAGE, Provider, events
 from worker_agent import current_context
 from worker_agent.runtime.llm.errors import ModelOutage, ModelRefusal
 from worker_agent.runtime.outages import classify
 
-CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI], "stream": True}
+CHAT: dict[str, Any] = {"model": MODEL, "messages": [HI], "stream": True}
 HALF_CALL = {"index": 0, "id": "1", "type": "function", "function": {"name": "refund", "arguments": '{"cents": 12'}}
 
 
@@ -63,7 +63,7 @@ async def test_an_early_end_raises_the_librarys_connection_error(
 
 async def test_a_program_sees_a_broken_connection(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
-        async with current_context().llm.proxy() as proxy:
+        async with current_context().llm.proxy(models=["gpt-5.2"]) as proxy:
             with pytest.raises(aiohttp.ClientPayloadError):
                 await post(proxy, CHAT)
 
@@ -75,7 +75,7 @@ async def test_a_program_sees_a_broken_connection(tasks: Tasks, provider: Provid
 async def test_a_program_is_told_that_a_tool_call_was_cut_off(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
         async with (
-            current_context().llm.proxy() as proxy,
+            current_context().llm.proxy(models=["gpt-5.2"]) as proxy,
             openai.AsyncOpenAI(base_url=proxy.base_url, api_key=proxy.api_key) as client,
         ):
             with pytest.raises(openai.APIError, match="cut off in a tool call"):
