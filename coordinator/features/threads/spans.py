@@ -45,7 +45,7 @@ class Coverage:
         limit = 1 << 32
         for event in reversed(rewinds):
             span = event.covers
-            if span.end <= floor:
+            if span.end <= floor or limit == 1:
                 break
             if span.start < limit:
                 self._gaps.append(_Gap(span.start, min(span.end, limit), span.kept, event.position))

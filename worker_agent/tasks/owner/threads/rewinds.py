@@ -23,6 +23,8 @@ from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
 EXAMINED_EVENTS_MAX = 1_000
 EXAMINED_BYTES_MAX = 16 << 20
 """A rewind looks at this much after its message, on the event loop. Whatever follows is superseded unseen."""
+INDEX_BYTES_MAX = 1 << 20
+"""Of the row that lists a thread's rewinds, which every read parses. That is room for about 20,000."""
 TOOL_NAMES_MAX = 50
 _TOOL_NAME_CHARS_MAX = 128
 _NOT_APPROVED = ("", "false")
@@ -80,7 +82,7 @@ class Rewinds:
 
     def reset_for(self, home: Home, head: ThreadRow, task: Task) -> None:
         """Reset a thread for a handler. If that runs a turn of this thread, the conversation starts anew with it."""
-        if head.thread.has_resident:
+        if head.thread.has_resident or _is_index_full(home, head.thread.id):
             return
         event = ThreadEvent(type="reset", turn=task.id, covers=ThreadSpan(start=1))
         turns = list(head.turns)
@@ -137,6 +139,8 @@ def check_rewind(home: Home, thread: str, rewind: ThreadRewind) -> None:
         raise model.not_found(thread)
     if head.thread.has_resident:
         raise model.has_resident(thread)
+    if _is_index_full(home, thread):
+        raise Refused(RefusalReason.PRECONDITION, f"thread {thread!r} has been rewound too often; use a new thread")
     if rewind.HasField("seen") and not head.thread.last_posted <= rewind.seen <= head.thread.length:
         problem = f"thread {thread!r} has changed since position {rewind.seen}; load it again"
         raise Refused(RefusalReason.PRECONDITION, problem)
@@ -178,6 +182,10 @@ def _tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
         names += event.tool_names  # An earlier rewind's note is superseded with it.
         names += [call.name[:_TOOL_NAME_CHARS_MAX] for call in event.tool_calls if (event.turn, call.id) not in not_run]
     return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
+
+
+def _is_index_full(home: Home, thread: str) -> bool:
+    return len(home.get(model.REWINDS + thread) or b"") >= INDEX_BYTES_MAX
 
 
 def _add_to_index(edit: ThreadEdit, rewind: ThreadEvent) -> None:

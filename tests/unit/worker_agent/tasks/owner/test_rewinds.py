@@ -176,7 +176,8 @@ def test_a_rewind_names_the_tools_that_ran(chat: Chat) -> None:
     ask(turn, tool_calls=[PAY])
     chat.talk("never mind", rewind={"position": 1})
     rewind = chat.read().events[0]
-    assert (rewind.type, rewind.tool_names, chat.read().approvals) == ("rewind", ["book"], [])
+    assert (rewind.type, list(rewind.tool_names)) == ("rewind", ["book"])
+    assert not chat.read().approvals
 
 
 def test_a_title_follows_an_edit_unless_it_was_chosen(chat: Chat) -> None:
@@ -301,7 +302,8 @@ def test_a_later_message_withdraws_an_approval(chat: Chat, first: str) -> None:
         chat.post("no, 50", name="chat")
     assert turn.news.is_cancelled
     approval, answer, result = (each for each in chat.read().events if each.type != "user")
-    assert (answer.approval_id, answer.is_withdrawn, chat.read().approvals) == (approval.id, True, [])
+    assert (answer.approval_id, answer.is_withdrawn) == (approval.id, True)
+    assert not chat.read().approvals
     assert (result.tool_call_id, "did not run" in result.text) == ("c1", True)
     chat.fleet.failover()
     for answers in approval.id, "":
