@@ -140,6 +140,11 @@ async def tell(ctx: Context, order: dict[str, Any], resident: str = "notes") -> 
     return await {"notes": notes, "other": other}[resident].turn(ctx, relay, order)
 
 
+@app.task(serial="thread")
+async def talk(ctx: Context, message: str) -> dict[str, Any]:
+    return await notes.turn(ctx, relay, {"say": message})
+
+
 @app.task
 async def tell_at_once(ctx: Context, order: dict[str, Any]) -> dict[str, Any]:
     return await notes.turn(ctx, relay, order)

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from coordinator.common.model.errors import Refused
 from tests.support.apps.residents import app
 from tests.support.waiting import eventually
 from worker_agent.testing import AppTester
@@ -77,3 +78,13 @@ async def test_a_turn_may_be_inside_a_step_but_not_inside_a_turn() -> None:
         assert await tester.run("tell_inside", {"outer": "step"}, user="ann") == ["step"]
         with pytest.raises(Exception, match="in another turn"):
             await tester.run("tell_inside", {"outer": "turn"}, user="ann")
+
+
+async def test_a_residents_thread_is_neither_rewound_nor_reset() -> None:
+    """The program would still know what the transcript hides."""
+    async with AppTester(app) as tester:
+        await tester.result(await tester.post("talk", "one", user="ann", thread="a"))
+        with pytest.raises(Refused, match="keeps its own history"):
+            await tester.post("talk", "1", user="ann", thread="a", replaces=1)
+        with pytest.raises(Refused, match="keeps its own history"):
+            await tester.reset("a", user="ann")
