@@ -210,13 +210,13 @@ def test_a_taken_message_gets_the_approval_and_the_reply_of_its_taker(open_tab: 
     check(tab, f"user {place}", "user and this", "assistant 2 messages: False")
 
 
-def test_a_new_message_is_answered_while_an_approval_is_open(open_tab: Open) -> None:
-    expected = start_approval(tab := open_tab("agent"))
+def test_a_new_message_withdraws_an_open_approval(open_tab: Open) -> None:
+    start_approval(tab := open_tab("agent"))
     other = tab.another()
     assert other.do("send", "hi") == "success"
     assert other.transcript()[-1] == "assistant 2: hi"
-    assert tab.do("answer", YES) == "success"
-    assert [each for each in tab.transcript() if each not in ("user hi", "assistant 2: hi")] == expected
+    tab.do("answer", YES)
+    assert [each.is_withdrawn for each in tab.user.events("a") if each.type == "answer"] == [True]
 
 
 def test_ag_ui_corrects_the_clients_copy_and_posts_a_message_once(chats: Chats, node: subprocess.Popen[str]) -> None:
