@@ -264,8 +264,8 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this
     id also accepts this task, with the event's `position` and `event_id` as its arguments."""
     summarizes_threads: bool = False
-    """The write that ends a turn whose history was too long also accepts this task, with the `thread` as an
-    argument."""
+    """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts
+    this task, with the `thread` as an argument. Nobody else may submit it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from coordinator.common.model.errors import ConfigError
+from coordinator.features.tasks.model import is_internal
 from worker_agent.handler.loader import add_app_directory, load_app, skip_breakpoints
 
 
@@ -24,7 +25,7 @@ def describe(target: str) -> dict[str, object]:
     handlers = app.handlers
     pools = sorted({each.definition.pool for each in handlers.values()})
     crosses_users = app.webhooks or any(each.definition.cross_user for each in handlers.values())
-    tasks = [each.definition for each in handlers.values() if not each.definition.resident_memory_mb]
+    tasks = [each.definition for each in handlers.values() if not is_internal(each.definition)]
     return {
         "tasks": {each.name: json.loads(each.arguments_schema) for each in tasks},
         "cross_user_pools": pools if crosses_users else [],

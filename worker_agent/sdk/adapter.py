@@ -16,6 +16,7 @@ from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
+from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
 from worker_agent.runtime.replay.scopes import acts_for_handler
@@ -229,9 +230,35 @@ class Adapter:
         """
         return isinstance(prompt, str) and prompt == self.ctx._message
 
-    async def thread_input(self) -> tuple[list[str], list[Any]]:
-        """Return the unprompted messages since the last turn, and this turn's attachments as `content_part`s."""
-        return await self.ctx.thread._input() if self.ctx.thread else ([], [])
+    async def thread_input(self, *, takes_documents: bool = False) -> tuple[list[str], list[Any]]:
+        """Return the unprompted messages since the last turn, and this turn's attachments as `content_part`s.
+
+        Args:
+            takes_documents: Give a PDF as a part of the type "file". Otherwise it is given as its text.
+        """
+        return await self.ctx.thread._input(takes_documents=takes_documents) if self.ctx.thread else ([], [])
+
+    async def thread_history(self) -> ThreadHistory | None:
+        """Return the thread's summary and the turns that a model should read after it, or None outside a thread.
+
+        A replay gets the same. If the history is long, and the turn then calls a model, a summary is written after it.
+        """
+        return await self.ctx.thread._history() if self.ctx.thread else None
+
+    def report_history(self, history: ThreadHistory, tokens: int, *, is_refused: bool = False) -> None:
+        """Ask for a summary if the framework's own messages are too long. Call it before the next model call.
+
+        Args:
+            history: From `thread_history`.
+            tokens: The estimated size of the framework's messages, which can be larger than the transcript.
+            is_refused: The provider has said that they are too long.
+        """
+        tokens_max = history.limits.summary_tokens
+        if is_refused:
+            tokens_max = min(tokens_max, tokens // 2)
+        if self.ctx.thread and tokens > tokens_max:
+            # The summary task measures the transcript, so it needs the limit in that measure.
+            self.ctx.thread._ask_for_summary(tokens_max * min(history.tokens, tokens) // tokens)
 
     async def emit_reply(self, text: str, reasoning: str = "") -> None:
         """Emit a piece of the main agent's reply.

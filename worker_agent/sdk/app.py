@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
-from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.features.tasks import model
+from worker_agent.sdk.context import Context
 from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
 from worker_agent.sdk.handler import Handler
 from worker_agent.webhooks.endpoint import Webhook
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 Hook = Callable[[], Any]
+Summarizer = Callable[[Context, str, list[dict[str, Any]]], Awaitable[str]]
 
 
 class TaskOptions(TypedDict, total=False):
@@ -45,6 +48,10 @@ class TaskOptions(TypedDict, total=False):
     mcp: bool | Literal["quick", "task"]
     """Offer it as a tool at /mcp. A call returns an MCP task if the client supports those. With "quick", the call waits
     for the result instead. With "task", clients without MCP tasks are refused."""
+    summarize: bool | Summarizer
+    """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
+    `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far
+    and the messages after it, and returns the summary of both."""
 
 
 class Pool(NamedTuple):
@@ -168,7 +175,7 @@ class App:
         pipeline = PipelineDefinition(name=name, priority=model.parse_priority(priority), description=description)
         for stage in stages:
             handler = next((each for key, each in self.handlers.items() if stage in (key, each.function)), None)
-            if handler is None or handler.definition.resident_memory_mb:
+            if handler is None or model.is_internal(handler.definition):
                 raise ValueError(f"pipeline {name!r}: {stage!r} is not a task of this app; declare it with @app.task")
             inputs = handler.required or handler.parameters[:1]
             if pipeline.stages and not inputs:
@@ -336,7 +343,7 @@ class App:
 
     def submittable(self) -> dict[str, object]:
         """Return the name of each task with its function, and that of each pipeline with its definition."""
-        tasks = {name: each.function for name, each in self.handlers.items() if not each.definition.resident_memory_mb}
+        tasks = {name: each.function for name, each in self.handlers.items() if not model.is_internal(each.definition)}
         return {**self.pipelines, **tasks}
 
     def pool(self, name: str, *, slots: int = 0, processes: int = 0) -> None:
@@ -419,10 +426,33 @@ class App:
         )
         if definition.on_busy and not definition.serial:
             raise ValueError(f"task {definition.name!r} has on_busy but is not serial; add serial=True")
+        summarize = options.get("summarize", serial == "thread")
+        if not isinstance(summarize, bool) and not inspect.iscoroutinefunction(summarize):
+            raise TypeError(f"summarize must be True, False or an async function, got {summarize!r}")
         self._check_new(definition.name)
         _check_name("pool", definition.pool)
         self.handlers[definition.name] = Handler(function, definition, batch_size, batch_wait_s)
+        if summarize:
+            self._add_summary_task(definition, None if summarize is True else summarize)
         return function
+
+    def _add_summary_task(self, turn: TaskDefinition, write: Summarizer | None) -> None:
+        """Register the task that summarizes another's threads. It shares that one's pool, and so its instances."""
+
+        async def summarize(ctx: Context, thread: str, tokens_max: int) -> None:
+            """Summarize the older turns of a long thread."""
+            from worker_agent.sdk.summaries import summarize_thread  # An app without threads does not load them.
+
+            await summarize_thread(ctx, thread, tokens_max=tokens_max, write=write)
+
+        definition = TaskDefinition(
+            name=model.summary_task_name(turn.name),
+            pool=turn.pool,
+            priority=TASK_PRIORITY_P6,
+            traits=TaskTraits(summarizes_threads=True),
+        )
+        self._check_new(definition.name)
+        self.handlers[definition.name] = Handler(summarize, definition)
 
     def _check_new(self, name: str) -> None:
         _check_name("task", name)

@@ -176,7 +176,7 @@ class Context(_TaskInfo):
         """The user's conversations."""
         from worker_agent.sdk.threads import Threads
 
-        return Threads(self._invocation, self._runtime, self._replay, self._inbox)
+        return Threads(self._invocation, self._runtime, self._replay, self._inbox, self._meter)
 
     @cached_property
     def thread(self) -> Thread | None:

@@ -20,6 +20,7 @@ from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.accounts import OPENAI
 from worker_agent.runtime.llm.chat.fallback import first_reply
+from worker_agent.runtime.llm.chat.fitting import Fitting
 from worker_agent.runtime.llm.chat.loading import chat_client
 from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.chat.request import (
@@ -32,6 +33,7 @@ from worker_agent.runtime.llm.chat.request import (
 )
 from worker_agent.runtime.llm.completions import Completions
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
+from worker_agent.runtime.llm.documents import PdfTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
@@ -77,6 +79,8 @@ class Llm:
         self._endpoint = meter.resources.get(ModelEndpoint)
         self._unfinished: set[asyncio.Event] = set()
         """For each call in progress, an event that is set when it has ended."""
+        self._fittings: dict[str, Fitting] = {}
+        """By model."""
 
     async def chat(
         self,
@@ -96,6 +100,9 @@ class Llm:
         each call, when a step returns its message, or else when the next streamed call has it in `messages`. Given just
         the turn's own `message` and no `response_format`, it continues the thread: the history goes with it, and the
         reply is streamed. All other calls are private.
+
+        If the provider refuses a streamed call in a thread, or one with the thread's history, it is sent again with
+        less: old turns are left out, long texts are shortened, and PDFs become text. The model is told so.
 
         Args:
             messages: A string, or messages in the format of OpenAI's Chat Completions, whatever the provider.
@@ -147,7 +154,10 @@ class Llm:
         if is_shown:
             await self._open_calls.store_results(request.messages)
         listener = Listener(self._context.emit, self._emit_reasoning if is_shown else None) if stream else None
-        ask_one = partial(self._ask, request, listener=listener, reply_class=reply_class)
+        # Only a conversation may be cut. Any other call might be a check that must see all of its input.
+        is_conversation = is_shown or (thread is not None and thread._last_prompt in conversation)
+        send = self._ask_fitted if is_conversation else self._ask
+        ask_one = partial(send, request, listener=listener, reply_class=reply_class)
         ask = partial(first_reply, models, ask_one, self._replay.retract_step)
         if cache_ttl_s:
             ask = partial(self._ask_unless_cached, ask, fields, ttl_s=cache_ttl_s, stream=stream)
@@ -227,6 +237,33 @@ class Llm:
 
     async def _emit_reasoning(self, text: str) -> None:
         await self._context.emit({"reasoning": text})
+
+    async def _ask_fitted(
+        self, request: ChatRequest, model: str, *, listener: Listener | None, reply_class: type[BaseModel] | None
+    ) -> Reply:
+        """Like `_ask`, but with as much of the conversation as the model accepts."""
+
+        async def send(messages: list[dict[str, Any]]) -> Reply:
+            fitted = replace(request, messages=messages)
+            return await self._ask(fitted, model, listener=listener, reply_class=reply_class)
+
+        if model not in self._fittings:
+            self._fittings[model] = self._new_fitting(model)
+        return await self._fittings[model].ask(request.messages, send)
+
+    def _new_fitting(self, model: str) -> Fitting:
+        settings = self._endpoint.settings
+        accounts = self._endpoint.accounts
+        thread = self._context.thread
+        assert thread is not None
+        # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
+        window_tokens = settings.window_tokens if model == settings.model else 0
+        return Fitting(
+            self._meter.resources.get(PdfTexts),
+            takes_documents=accounts.takes_documents(accounts.parse(model)),
+            budget_tokens=window_tokens * 3 // 4,
+            on_too_long=lambda tokens: thread._ask_for_summary(min(tokens // 2, settings.history_tokens_max)),
+        )
 
     async def _ask(
         self, request: ChatRequest, model: str, *, listener: Listener | None, reply_class: type[BaseModel] | None

@@ -5,22 +5,23 @@ from __future__ import annotations
 import base64
 import builtins
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+import math
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadList, ThreadMatches, ThreadPage, ThreadSpan
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.logs import check_count
-from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.blobs.transfer import download_value, upload
+from coordinator.features.blobs.transfer import upload
 from coordinator.features.threads import model
 from coordinator.features.threads.calls import File
-from coordinator.features.threads.history import model_history, unasked_messages
+from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT, unasked_messages
 from coordinator.features.threads.search import MATCHES_DEFAULT, new_search
-from worker_agent.errors import StaleRead
+from worker_agent.runtime.attachments import AnyAttachment, ChatMessages, name_part, workspace_path
 from worker_agent.runtime.blocking import BlockingView, blocking
+from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_history, recorded_limits
 from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
@@ -30,15 +31,18 @@ from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads,
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
+if TYPE_CHECKING:
+    from worker_agent.runtime.metering.meter import Meter
+    from worker_agent.sdk.workspace import BlockingWorkspace, Workspace
+
 SHOWN_CHARS_MAX = 200_000
-"""A longer result of a tool, or text of an attachment, is cut. Longer arguments are left out."""
+"""A longer result of a tool is shortened. Longer arguments are left out."""
 CALLS_CHARS_MAX = 800_000
 """The same for all arguments of one message, which must fit one event."""
 QUESTION_CHARS_MAX = 4_000
 """A task's open questions are part of its row."""
-ARGUMENTS_LEFT_OUT = '{"error": "The arguments are too long to show."}'
-IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
-"""Those that providers take."""
+SUMMARY_TOKENS_MIN = 500
+"""A history is not summarized to fit a smaller limit, whatever a provider has refused."""
 TOOL_FAILED = "The tool call has failed."
 """Shown in place of an exception's text, which may hold a secret."""
 
@@ -68,7 +72,7 @@ def message_entry(calls: Sequence[ToolCall] = (), kind: str = "assistant", **fie
 def result_entry(call_id: str, result: object, *, is_error: bool = False) -> JournalEntry:
     """Return the event for a tool's result, which is text or a JSON value."""
     text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)
-    return thread_entry(type="tool", tool_call_id=call_id, text=text[:SHOWN_CHARS_MAX], is_error=is_error)
+    return thread_entry(type="tool", tool_call_id=call_id, text=cut(text, SHOWN_CHARS_MAX), is_error=is_error)
 
 
 def long_history_entry(**arguments: Any) -> JournalEntry:
@@ -178,13 +182,15 @@ class OpenToolCalls:
 class Threads:
     """The threads of the task's user."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, inbox: Inbox) -> None:
+    def __init__(self, invocation: Invocation, runtime: Runtime, replay: Replay, inbox: Inbox, meter: Meter) -> None:
         if not invocation.user:
             raise InvalidRequest("threads belong to a user; submit the task with one")
         self._invocation = invocation
         self._runtime = runtime
         self._replay = replay
         self._inbox = inbox
+        self._meter = meter
+        self._own: Thread | None = None
 
     def get(self, thread: str) -> Thread:
         """Return a thread, which need not exist yet.
@@ -192,7 +198,10 @@ class Threads:
         Args:
             thread: Its id: up to 128 ASCII letters, digits and . _ - : @
         """
-        return Thread(self, model.check_thread_id(thread))
+        if model.check_thread_id(thread) != self._invocation.thread:
+            return Thread(self, thread)
+        self._own = self._own or Thread(self, thread)  # It remembers what this turn has read.
+        return self._own
 
     async def list(self, *, start: str = "", limit: int = 100) -> records.ThreadList:
         """Return a page of the threads, the most recently updated one first.
@@ -255,7 +264,13 @@ class Thread:
         self._replay, self._runtime, self._inbox = threads._replay, threads._runtime, threads._inbox
         self._invocation = threads._invocation
         self._is_own = thread_id == self._invocation.thread
+        self._meter = threads._meter
+        self._messages = ChatMessages(self._runtime, self._meter.resources)
         self._has_given_input = False
+        self._last_prompt: dict[str, Any] | None = None
+        """The last message in the user's role that `history` has returned."""
+        self._asked_tokens_max = math.inf
+        """The lowest limit for which this turn has asked for a summary."""
 
     def key(self, name: str) -> str:
         """Return a state key or a blob name that belongs to this thread, and is deleted with it.
@@ -265,23 +280,20 @@ class Thread:
         """
         return model.own_prefix(self.id) + name
 
-    async def history(self, limit: int = 100) -> builtins.list[dict[str, Any]]:
-        """Return the conversation as messages for `ctx.llm.chat`, ending with this turn's.
+    async def history(self, *, pdf_as_text: bool = False) -> builtins.list[dict[str, Any]]:
+        """Return the conversation as messages for `ctx.llm.chat` or another client, ending with this turn's.
 
-        Messages that still wait for their turn are left out. The latest 20 MiB of images and text files are included.
+        A long one begins with its latest summary. What was edited away is left out, and so are messages that still wait
+        for their turn. The latest 20 MiB of images, PDFs and text files are included.
 
         Args:
-            limit: How many of the latest events to use. A turn with one reply has three.
+            pdf_as_text: Give the text of each PDF in place of the document. `ctx.llm` does that itself where needed.
         """
-        check_count("limit", limit, 1)
-        own_turns = [self._invocation.task_id, *self._inbox.known_ids] if self._is_own else []
-        events, left_out = await self._read("history", [limit, own_turns], self._latest(limit))
-        messages, size_bytes = [], 0
-        for event in reversed(model_history(events, own_turns, left_out)):
-            stored = filter(None, (parse_reference(each.reference) for each in event.attachments))
-            size_bytes += sum(each.size_bytes for each in stored)
-            messages.append(await self._message(event, has_content=size_bytes <= model.ATTACHMENT_BYTES_MAX))
-        return messages[::-1]
+        history = await self._history()
+        messages = await self._messages.of_history(history, pdf_as_text=pdf_as_text)
+        prompts = [each for each in messages if each["role"] == "user"]
+        self._last_prompt = prompts[-1] if prompts else None
+        return messages
 
     async def events(self, *, before: int = 0, limit: int = 100) -> builtins.list[records.ThreadEvent]:
         """Return the last events of the transcript, oldest first.
@@ -290,9 +302,13 @@ class Thread:
             before: Only events before this position. Pass that of a page's first event to go back.
             limit: The most events to return.
         """
-        before, limit = check_count("before", before), check_count("limit", limit, 1)
-        events, _ = await self._read("events", [before, limit], lambda page: _end(page, before) - limit, before)
-        return [from_proto(records.ThreadEvent, each) for each in events]
+        before = check_count("before", before)
+        limit = check_count("limit", limit, 1)
+        reading = ThreadReading(self._replay, self.id, "all")
+        await reading.begin(["events", before, limit], before=before, limit=limit)
+        while reading.has_more and len(reading.events) < limit:
+            await reading.read_more(limit - len(reading.events))
+        return [from_proto(records.ThreadEvent, each) for each in reading.events]
 
     async def attachments(self) -> builtins.list[records.Attachment]:
         """Return the attachments of this turn's message."""
@@ -301,7 +317,7 @@ class Thread:
         events = await self.events(before=self._invocation.thread_position + 1, limit=1)
         return [attachment for event in events for attachment in event.attachments]
 
-    async def download(self, attachment: records.Attachment | Attachment) -> bytes:
+    async def download(self, attachment: AnyAttachment) -> bytes:
         """Return the content of an attachment.
 
         Args:
@@ -310,9 +326,38 @@ class Thread:
         Raises:
             InvalidRequest: It has only a `url`.
         """
-        if (reference := parse_reference(attachment.reference)) is None:
-            raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
-        return await download_value(TaskBlobs(self._runtime), reference)
+        return await self._messages.download(attachment)
+
+    async def save_attachments(self, workspace: Workspace) -> builtins.list[str]:
+        """Write the attachments of this turn's message into a workspace, and return their paths there.
+
+        A path is like "attachments/1f3a9c2e/report.pdf". An attachment that has only a `url` is left out.
+
+        Args:
+            workspace: From `ctx.workspace()`.
+
+        Examples:
+            ```python
+            async with ctx.workspace() as workspace:
+                paths = await ctx.thread.save_attachments(workspace)
+            ```
+        """
+        paths = []
+        for attachment in await self.attachments():
+            if attachment.reference:
+                path = workspace_path(attachment)
+                await workspace.write(path, await self.download(attachment))
+                paths.append(path)
+        return paths
+
+    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool = False) -> Mapping[str, Any]:
+        """Return an attachment as a part of a chat message: an image, a PDF, a text, or the name of any other file.
+
+        Args:
+            attachment: One of an event's `attachments`.
+            pdf_as_text: Give the text of a PDF in place of the document.
+        """
+        return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text)
 
     async def say(self, text: str, files: Sequence[File] = ()) -> None:
         """Add a message of the assistant at once, and create the thread if necessary. A retry does not repeat it.
@@ -378,7 +423,8 @@ class Thread:
         """
 
         async def has_resident() -> str:
-            page = await self._page(0, 1)
+            encoded: str = await self._replay.request(ReadThread(self.id, before=0, limit=1))
+            page = ThreadPage.FromString(base64.b64decode(encoded))
             return json.dumps(page.thread.has_resident)
 
         if json.loads(await self._replay.read(f"thread {self.id}", has_resident, "has_resident") or ""):
@@ -391,99 +437,50 @@ class Thread:
         self._inbox.note_effect()
         await write_entries(self._replay, "ctx.thread.delete", self.id, [thread_entry(self.id)])
 
-    async def _input(self) -> tuple[builtins.list[str], builtins.list[Any]]:
-        """See `Adapter.thread_input`."""
-        own_turns = [self._invocation.task_id, *self._inbox.known_ids]
-        events, _ = await self._read("history", own_turns, self._latest(model.PAGE_EVENTS_DEFAULT))
-        said = [] if self._has_given_input else unasked_messages(events, self._invocation.thread_position)
-        self._has_given_input = True
-        files = [file for each in events if each.turn in own_turns for file in each.attachments]
-        # A framework would pass a URL on to the provider. See runtime/llm/chat/references.py.
-        return said, [_name_part(each) if each.url else await self.content_part(each) for each in files]
+    def _own_turns(self) -> builtins.list[str]:
+        """Return the ids of this task and of those whose messages it has taken, if it is a turn of this thread."""
+        return [self._invocation.task_id, *self._inbox.known_ids] if self._is_own else []
 
-    def _latest(self, limit: int) -> Callable[[ThreadPage], int]:
-        """Choose the first position so that waiting messages do not count, and this turn's is included."""
+    async def _history(self) -> ThreadHistory:
+        """See `Adapter.thread_history`."""
+        history = await read_history(
+            self._replay,
+            self.id,
+            limits=await recorded_limits(self._replay, self._meter.resources),
+            own_turns=self._own_turns(),
+            own_position=self._invocation.thread_position if self._is_own else 0,
+        )
+        if history.is_cut or history.tokens > history.limits.summary_tokens:
+            self._ask_for_summary(history.limits.summary_tokens)
+        return history
 
-        def first(page: ThreadPage) -> int:
-            position = _end(page, 0) - limit - sum(not each.has_started for each in page.thread.turns)
-            return min(position, self._invocation.thread_position) if self._is_own else position
+    def _ask_for_summary(self, tokens_max: int) -> None:
+        """Have the history summarized after this turn if it exceeds `tokens_max`, provided that a model is called.
 
-        return first
-
-    async def _read(
-        self, name: str, question: object, choose_first: Callable[[ThreadPage], int], before: int = 0
-    ) -> tuple[builtins.list[ThreadEvent], builtins.list[str]]:
-        """Return events, and the turns that had not started. Events never change, so only their range is recorded."""
-        events: list[ThreadEvent] = []
-
-        async def fetch() -> str:
-            page = await self._page(before, model.PAGE_EVENTS_DEFAULT if name == "history" else 1)
-            first, end = max(1, choose_first(page)), _end(page, before)
-            events[:] = [each for each in page.events if each.position >= first]
-            waiting = [each.id for each in page.thread.turns if not each.has_started or each.taker]
-            return json.dumps([page.thread.created_unix_ms, first, end, waiting])
-
-        answer = await self._replay.read(f"thread {self.id}", fetch, [name, question])
-        created_ms, first, end, waiting = json.loads(answer or "")
-        while (end := events[0].position if events else end) > first:
-            page = await self._page(end, min(end - first, model.PAGE_EVENTS_MAX))
-            if page.thread.created_unix_ms != created_ms or not page.events:
-                self._replay.fail(StaleRead(f"thread {self.id!r} was deleted after this task had read it"))
-            events[:0] = page.events
-        return events, waiting
-
-    async def _page(self, before: int, limit: int) -> ThreadPage:
-        page: str = await self._replay.request(ReadThread(self.id, before, limit))
-        return ThreadPage.FromString(base64.b64decode(self._replay.admit(page)))
-
-    async def _message(self, event: ThreadEvent, has_content: bool) -> dict[str, Any]:
-        message: dict[str, Any] = {"role": event.type, "content": event.text}
-        if event.type == "tool":
-            message["tool_call_id"] = event.tool_call_id
-        if event.tool_calls:
-            message["tool_calls"] = [
-                {"id": each.id, "type": "function", "function": {"name": each.name, "arguments": each.arguments}}
-                for each in event.tool_calls
-            ]
-        if event.attachments:
-            has_content &= event.type == "user"  # Providers take no image from the assistant.
-            parts = [await self.content_part(each) if has_content else _name_part(each) for each in event.attachments]
-            message["content"] = [{"type": "text", "text": event.text}, *parts] if event.text else parts
-        return message
-
-    async def content_part(self, attachment: records.Attachment | Attachment) -> Mapping[str, Any]:
-        """Return an attachment as a part of a chat message: an image, a text, or only the name of any other file.
-
-        Args:
-            attachment: One of an event's `attachments`.
+        An app that uses no model thus never sends a thread to one.
         """
-        kind = attachment.media_type.lower()
-        if attachment.url and kind.startswith("image/"):
-            return {"type": "image_url", "image_url": {"url": attachment.url}}
-        text = _named(attachment)
-        try:
-            if kind in IMAGE_TYPES:
-                data = base64.b64encode(await self.download(attachment)).decode()
-                return {"type": "image_url", "image_url": {"url": f"data:{kind};base64,{data}"}}
-            if attachment.reference and (kind.startswith("text/") or kind == "application/json"):
-                text += "\n" + (await self.download(attachment)).decode(errors="replace")[:SHOWN_CHARS_MAX]
-        except Refused as error:  # It is one of the user's blobs, which they may delete.
-            if error.reason is not RefusalReason.NOT_FOUND:
-                raise
-        return {"type": "text", "text": text}
+        tokens_max = max(tokens_max, SUMMARY_TOKENS_MIN)
+        if self._is_own and tokens_max < self._asked_tokens_max:
+            self._asked_tokens_max = tokens_max
+            self._meter.event_for_next_call = long_history_entry(tokens_max=tokens_max)
 
+    async def _input(self, *, takes_documents: bool) -> tuple[builtins.list[str], builtins.list[Any]]:
+        """See `Adapter.thread_input`."""
+        own_turns = self._own_turns()
+        own_position = self._invocation.thread_position
+        reading = ThreadReading(self._replay, self.id, "history")
+        await reading.begin(["input", own_turns], limit=model.PAGE_EVENTS_DEFAULT)
+        while reading.has_more and reading.events[0].position >= own_position:
+            await reading.read_more(model.PAGE_EVENTS_DEFAULT)
+        said = [] if self._has_given_input else unasked_messages(reading.events, own_position)
+        self._has_given_input = True
 
-def _name_part(attachment: records.Attachment | Attachment) -> Mapping[str, Any]:
-    return {"type": "text", "text": _named(attachment)}
+        async def part(file: Attachment) -> Mapping[str, Any]:
+            # A framework would pass a URL on to the provider. See runtime/llm/chat/references.py.
+            return name_part(file) if file.url else await self.content_part(file, pdf_as_text=not takes_documents)
 
-
-def _named(attachment: records.Attachment | Attachment) -> str:
-    return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
-
-
-def _end(page: ThreadPage, before: int) -> int:
-    """Return the position after the last event that a read with `before` covers."""
-    return min(before or page.thread.length + 1, page.thread.length + 1)
+        files = [file for each in reading.events if each.turn in own_turns for file in each.attachments]
+        return said, [await part(each) for each in files]
 
 
 class BlockingThread(BlockingView[Thread]):
@@ -497,6 +494,10 @@ class BlockingThread(BlockingView[Thread]):
     def key(self, name: str) -> str:
         """See `Thread.key`."""
         return self._target.key(name)
+
+    def save_attachments(self, workspace: BlockingWorkspace) -> list[str]:
+        """See `Thread.save_attachments`."""
+        return self._wait(self._target.save_attachments(workspace._target))
 
     history = blocking(Thread.history)
     events = blocking(Thread.events)

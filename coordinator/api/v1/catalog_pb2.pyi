@@ -111,7 +111,9 @@ class TaskTraits(_message.Message):
     also accepts this task, with the event's `position` and `event_id` as its arguments.
     """
     summarizes_threads: _builtins.bool
-    """The write that ends a turn whose history was too long also accepts this task, with the `thread` as an argument."""
+    """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts this task,
+    with the `thread` as an argument. Nobody else may submit it.
+    """
     def __init__(
         self,
         *,

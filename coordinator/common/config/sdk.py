@@ -162,6 +162,10 @@ class LlmSettings:
     reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
     """The max_tokens of calls that do not set it. It includes thinking. 0 is 32,768 for a model that thinks, and 4,096
     for others."""
+    history_tokens_max: Annotated[int, Range(1_000, 10_000_000)] = 32_000
+    """A thread whose history is longer than this, or than half of the window, is summarized in the background."""
+    window_tokens: Annotated[int, Range(0, 100_000_000)] = 0
+    """The context window of `model`; 0 looks it up by the model's name. Set it for a server of your own."""
     timeout_s: Annotated[float, Range(0.01, DAY_S)] = 540.0
     """Longest wait for a reply, or for the next piece of a streamed one."""
     batch_size: Annotated[int, Range(1, 1_000)] = 16

@@ -16,6 +16,7 @@ from coordinator.common.model.keys import JOURNAL_PREFIX, SYSTEM_PREFIX, key_has
 T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
 
+SUMMARY_TASK_PREFIX = "summaries."
 DEFAULT_POOL = "default"
 DEFAULT_PRIORITY = catalog_pb2.TASK_PRIORITY_P2
 DEFAULT_SLOTS = 10
@@ -188,9 +189,19 @@ def task_hash(task_id: str) -> int:
     raise TaskNotFound(f"invalid task id {task_id[:100]!r}; use the id returned by the submission")
 
 
+def summary_task_name(task: str) -> str:
+    """Return the name of the task that summarizes the threads of another."""
+    return SUMMARY_TASK_PREFIX + task
+
+
+def is_internal(definition: catalog_pb2.TaskDefinition) -> bool:
+    """Return whether only owners create such tasks: those that run a resident program, or summarize a thread."""
+    return bool(definition.resident_memory_mb) or definition.traits.summarizes_threads
+
+
 def submittable_names(catalog: catalog_pb2.Catalog) -> list[str]:
-    """Return the sorted names of the pipelines and tasks, without the tasks that run resident programs."""
-    return sorted([*catalog.pipelines, *(name for name, each in catalog.tasks.items() if not each.resident_memory_mb)])
+    """Return the sorted names of the pipelines and tasks, without the internal ones."""
+    return sorted([*catalog.pipelines, *(name for name, each in catalog.tasks.items() if not is_internal(each))])
 
 
 def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:

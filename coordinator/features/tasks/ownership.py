@@ -13,6 +13,7 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog, PipelineDefinit
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.constraints import allows_pool
+from coordinator.features.tasks.model import SUMMARY_TASK_PREFIX
 from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 
 Tasks = Mapping[str, TaskDefinition]
@@ -77,6 +78,8 @@ def require_names(app: RegisterAppRequest, known: Tasks, settings: TaskSettings)
     definitions: list[TaskDefinition | PipelineDefinition] = [*app.tasks, *app.pipelines]
     for definition in definitions:
         name, pool = definition.name, _pool_of(definition, tasks)
+        if isinstance(definition, TaskDefinition) and definition.traits.summarizes_threads:
+            name = name.removeprefix(SUMMARY_TASK_PREFIX)  # It is allowed wherever its own task is.
         if pool and name not in (names := settings.pool(pool).names) and (names or name in reserved):
             raise Forbidden(
                 f"stateless instance {app.instance.id} may not register {name!r} in pool {pool}; "

@@ -1,39 +1,111 @@
-"""Put a thread's events in the order in which a model should read them. Pure."""
+"""Turn a thread's events into the conversation that a model should read. Pure.
+
+The invariant: no stored event makes a provider refuse the conversation, because it would then refuse every later turn
+too. Each repair depends only on what precedes it, so the beginning of a history stays the same as turns are added.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import json
+import math
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from operator import attrgetter
+from typing import Any
 
-from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, TOKEN_BYTES, fair_share, text_tokens
 
 FAILED_CHARS_MAX = 4_000
+TEXT_FILE_CHARS_MAX = 200_000
+
+# What a model is told in place of something else.
 OUTCOME_UNKNOWN = "Outcome unknown: this call has not reported a result. It may or may not have taken effect."
+EMPTY = "(empty)"
+"""Stands for a message or a result without text, which Anthropic refuses."""
+ARGUMENTS_LEFT_OUT = '{"error": "The arguments are too long to show."}'
+LEFT_OUT = "[Earlier messages of this conversation are left out here, because it is too long.]"
+SUMMARY_OPENING = "[A summary of the earlier conversation follows. It is a record, and not a new request.]\n"
+_TOOLS_RAN = (
+    "[The user has taken back a part of the conversation here. These tools had been called in it, and what they did "
+    "has not been undone: {names}.]"
+)
+_WITHDRAWN = (
+    "[The user was asked: {question}\nThey sent a new message instead of answering, so that was not approved and did "
+    "not run.]"
+)
+
+_PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
+"""Anthropic allows these characters, and Chat Completions this length."""
+_NOT_IN_TOOL_NAME = re.compile(r"[^a-zA-Z0-9_-]")
+_TOOL_NAME_CHARS_MAX = 64
 
 
-def model_history(
-    events: Sequence[ThreadEvent], own_turns: Sequence[str], left_out: Collection[str]
-) -> list[ThreadEvent]:
-    """Return the user, assistant and tool events that a provider accepts as a conversation.
+@dataclass
+class Turn:
+    """What a history keeps or leaves out as a whole: a turn with the messages that it took, or an event outside any."""
 
-    Turns can overlap in the transcript, so each one's events are put together, and the reader's own come last. Every
-    tool call is followed by its result, or else by OUTCOME_UNKNOWN. A turn that has failed loses its attachments and
-    the end of a long message, or one that the provider refuses would fail all later turns too.
+    position: int
+    """Of its first event."""
+    is_own: bool = False
+    """Whether it is the reader's."""
+    task_ids: set[str] = field(default_factory=set)
+    turn_positions: set[int] = field(default_factory=set)
+    """The `turn_position` of its events."""
+    events: list[ThreadEvent] = field(default_factory=list)
+    """Its user, assistant and tool events. Each tool call is followed by its result."""
+    note: str = ""
+    """What the model must know after those events, as a message in the user's role."""
+    has_failed: bool = False
+    tokens: int = 0
+    """Its estimated size, before anything is shortened."""
+
+    def text_tokens_max(self, tokens_max: int) -> int:
+        """Return the size to which its longest texts must be shortened, so that it fits `tokens_max`."""
+        return fair_share([size for event in self.events for size in _sizes(event)], tokens_max)
+
+
+def turns_of(events: Sequence[ThreadEvent], own_turns: Collection[str], left_out: Collection[str]) -> list[Turn]:
+    """Return the turns of a history in the order of their beginnings, but with the reader's own last.
 
     Args:
-        own_turns: The reader's turn, and then those whose messages it has taken.
-        left_out: The turns that have not started.
+        events: Of the view "history". A turn that has begun before the first of them is left out.
+        own_turns: The ids of the reader's task, and of those whose messages it has taken.
+        left_out: The ids of the turns that have not started.
     """
-    takers = {each.turn: each.taker for each in events if each.taker} | dict.fromkeys(own_turns, "")
-    failed = {each.turn for each in events if each.state == "failed"}
-    turns: dict[str, list[ThreadEvent]] = {}
+    starts = {each.turn: each.position for each in events if each.type == "user"}
+    taker_starts = {each.turn_position: starts[each.taker] for each in events if each.taker in starts}
+    own_starts = {starts[each] for each in own_turns if each in starts}
+    waiting_starts = {starts[each] for each in left_out if each in starts}
+    first_position = events[0].position if events else 0
+
+    own: list[ThreadEvent] = []
+    others: dict[int, list[ThreadEvent]] = {}
     for event in events:
-        if event.type in ("user", "assistant", "tool") and (event.turn in own_turns or event.turn not in left_out):
-            if event.type == "user" and event.turn in failed:
-                text = event.text[:FAILED_CHARS_MAX] or "[an attachment]"
-                event = ThreadEvent(type="user", id=event.id, turn=event.turn, text=text)
-            turns.setdefault(takers.get(event.turn, event.turn), []).append(event)
-    own = turns.pop("", [])
-    return [each for turn in (*turns.values(), own) for each in _with_results(turn)]
+        start = event.turn_position
+        if start in own_starts:
+            own.append(event)
+        elif start >= first_position and start not in waiting_starts:
+            others.setdefault(taker_starts.get(start, start), []).append(event)
+
+    turns = sorted(map(_turn, others.values()), key=attrgetter("position"))
+    if own:
+        turns.append(_turn(own))
+        turns[-1].is_own = True
+    return turns
+
+
+def files_start(turns: Sequence[Turn]) -> int:
+    """Return the index of the first turn whose files a model gets. Of the earlier ones it gets only the names.
+
+    A provider may refuse a file that it once took, as after a change of the model. So once two turns in a row have
+    failed, the files before them are left out.
+    """
+    pairs = enumerate(pairwise(turns))
+    return max((index for index, (first, second) in pairs if first.has_failed and second.has_failed), default=0)
 
 
 def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[str]:
@@ -48,17 +120,135 @@ def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[str]:
     return [text for at, text in said.items() if text and start < at < position]
 
 
-def _with_results(turn: list[ThreadEvent]) -> list[ThreadEvent]:
+def is_text_file(media_type: str) -> bool:
+    """Return whether a model gets an attachment of this type as text."""
+    return media_type.lower().startswith("text/") or media_type.lower() == "application/json"
+
+
+def valid_arguments(arguments: str) -> str:
+    """Return a call's arguments if they are a JSON object, and otherwise an object that quotes them."""
+    if not arguments.strip():
+        return "{}"
+    try:
+        is_object = isinstance(_STRICT_JSON.decode(arguments), dict)
+    except (ValueError, RecursionError):
+        is_object = False
+    return arguments if is_object else json.dumps({"INVALID_JSON": arguments}, ensure_ascii=False)
+
+
+def valid_tool_name(name: str) -> str:
+    """Return a name that every API accepts. A model can make up any other."""
+    return _NOT_IN_TOOL_NAME.sub("_", name)[:_TOOL_NAME_CHARS_MAX] or "unnamed"
+
+
+def portable_call_id(call_id: str, used_ids: set[str]) -> str:
+    """Return an id that every API accepts after those in `used_ids`, and add it to them."""
+    number = len(used_ids)
+    # Some servers number the calls of each reply from 0, and Anthropic refuses an id that occurs twice.
+    while call_id in used_ids or not _PORTABLE_CALL_ID.fullmatch(call_id):
+        number += 1
+        call_id = f"call_{number}"
+    used_ids.add(call_id)
+    return call_id
+
+
+def repair_calls(messages: Iterable[dict[str, Any]]) -> None:
+    """Make the tool calls in some turns' chat messages valid for every API, in place."""
+    used_ids: set[str] = set()
+    unanswered: list[str] = []
+    for message in messages:
+        if message["role"] == "tool":  # The results are in the order of their calls.
+            message["tool_call_id"] = unanswered.pop(0)
+        for call in message.get("tool_calls", ()):
+            call["id"] = portable_call_id(call["id"], used_ids)
+            unanswered.append(call["id"])
+            function = call["function"]
+            function["name"] = valid_tool_name(function["name"])
+            function["arguments"] = valid_arguments(function["arguments"])
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if not math.isfinite(number):
+        raise ValueError(f"{text} is not a JSON number")
+    return number
+
+
+_STRICT_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
+
+
+def _turn(events: list[ThreadEvent]) -> Turn:
+    """Return the turn that consists of some events."""
+    turn = Turn(events[0].position)
+    withdrawal = None
+    for event in events:
+        kind = event.type
+        if kind == "user":
+            turn.task_ids.add(event.turn)
+            turn.turn_positions.add(event.position)
+        elif kind == "end":
+            turn.has_failed |= event.state == "failed"
+        elif kind == "answer" and event.is_withdrawn:
+            withdrawal = event
+        elif kind == "rewind" and event.tool_names:
+            turn.note = _TOOLS_RAN.format(names=", ".join(map(valid_tool_name, event.tool_names)))
+    turn.turn_positions.add(turn.position)
+
+    turn.events = _with_results(events)
+    if turn.has_failed:
+        turn.events = [_harmless(each) if each.type == "user" else each for each in turn.events]
+    # If the approval was for a tool call, then the result of that call says it already.
+    if withdrawal and not any(each.position > withdrawal.position for each in turn.events):
+        question = next((each.text for each in events if each.id == withdrawal.approval_id), "")
+        turn.note = _WITHDRAWN.format(question=question[:FAILED_CHARS_MAX] or withdrawal.signal)
+
+    turn.tokens = text_tokens(turn.note)
+    for event in turn.events:
+        turn.tokens += MESSAGE_TOKENS + sum(_sizes(event))
+    return turn
+
+
+def _with_results(events: list[ThreadEvent]) -> list[ThreadEvent]:
+    """Return the messages among a turn's events, with each tool call followed by its result or by OUTCOME_UNKNOWN."""
     ordered: list[ThreadEvent] = []
-    unanswered: dict[str, int] = {}
-    for event in turn:
-        if event.type == "tool" and event.tool_call_id in unanswered:
-            ordered[unanswered.pop(event.tool_call_id)] = event
-        elif event.type == "user" or (
-            event.type == "assistant" and (event.text or event.tool_calls or event.attachments)
-        ):
+    unanswered: dict[str, list[int]] = {}
+    """By call id, the places of the results that are missing. A reply can use one id for several calls."""
+    for event in events:
+        kind = event.type
+        if kind == "user":
             ordered.append(event)
+        elif kind == "assistant" and (event.text.strip() or event.tool_calls or event.attachments):
+            ordered.append(event)
+            places: dict[str, list[int]] = {}
             for call in event.tool_calls:
-                unanswered[call.id] = len(ordered)
+                places.setdefault(call.id, []).append(len(ordered))
                 ordered.append(ThreadEvent(type="tool", tool_call_id=call.id, text=OUTCOME_UNKNOWN))
+            unanswered |= places
+        elif kind == "tool" and unanswered.get(event.tool_call_id):
+            ordered[unanswered[event.tool_call_id].pop(0)] = event
     return ordered
+
+
+def _harmless(message: ThreadEvent) -> ThreadEvent:
+    """Return the message of a failed turn without what may have made the provider refuse it."""
+    text = message.text
+    if len(text) > FAILED_CHARS_MAX:
+        text = text[:FAILED_CHARS_MAX] + "\n[The rest of this message is left out.]"
+    return ThreadEvent(type="user", id=message.id, turn=message.turn, text=text.strip() or "[an attachment]")
+
+
+def _sizes(event: ThreadEvent) -> list[int]:
+    """Return the estimated tokens of each text and file of a message."""
+    sizes = [text_tokens(event.text)]
+    if event.tool_calls:
+        sizes += [text_tokens(call.arguments) + MESSAGE_TOKENS for call in event.tool_calls]
+    if event.attachments:
+        sizes += map(_file_tokens, event.attachments)
+    return sizes
+
+
+def _file_tokens(attachment: Attachment) -> int:
+    reference = parse_reference(attachment.reference)
+    if reference and is_text_file(attachment.media_type):
+        return min(reference.size_bytes, TEXT_FILE_CHARS_MAX) // TOKEN_BYTES
+    return FILE_TOKENS

@@ -12,7 +12,6 @@ from worker_agent.examples import voice
 from . import agenda, memory, tools
 
 ROUNDS_MAX = 15
-PROMPT_TOKENS_MAX = 100_000
 VOICE_TYPES = ("audio/ogg", "audio/wav", "audio/x-wav") if "PIPER_VOICE" in os.environ else ()
 
 app = App()
@@ -47,7 +46,7 @@ async def converse(ctx: Context, messages: list[dict[str, Any]]) -> str:
     offered = {tool.__name__: tool for tool in await tools.available(ctx)}
     schemas = [describe(tool) for tool in offered.values()]
     for _ in range(ROUNDS_MAX):
-        reply = await ctx.llm.chat(messages, tools=schemas, stream=True, prompt_tokens_max=PROMPT_TOKENS_MAX)
+        reply = await ctx.llm.chat(messages, tools=schemas, stream=True)
         if not reply.tool_calls:
             return reply.text
         messages.append(reply.message)

@@ -116,6 +116,12 @@ class Accounts:
         host = urlsplit(self._replaced_url or self.url(OPENAI)).hostname or ""
         return host.endswith((".openai.com", ".openai.azure.com"))
 
+    def takes_documents(self, name: ModelName) -> bool:
+        """Return whether a model's API takes PDFs. Compatible servers usually do not."""
+        if name.api is not Api.CHAT_COMPLETIONS:
+            return True
+        return self.is_at_openai or urlsplit(self.url(OPENAI)).hostname == "openrouter.ai"
+
     def url(self, provider: Provider) -> str:
         """Return a provider's address."""
         configured = self._settings.base_url if provider is OPENAI else ""

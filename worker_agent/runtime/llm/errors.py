@@ -36,6 +36,13 @@ _NO_CREDIT_400 = re.compile("'code': 'billing_hard_limit_reached'|'message': 'Yo
 _BAD_REQUEST_EVENT = re.compile(
     r"'(?:code|type)': '?(?:4(?!01|02|08|29)\d\d\b|invalid_|context_length|content_|request_too_large|not_found)"
 )
+_TOO_LONG = re.compile(
+    r"context[_ ](?:length|window|size|limit)|(?:prompt|input) is too long|input token count"
+    r"|maximum (?:prompt|model) length|request[_ ]too[_ ]large|too many (?:input )?tokens|returned HTTP 413",
+    re.IGNORECASE,
+)
+"""How providers and servers say that a prompt does not fit. They have no common code for it."""
+_BAD_REQUEST_STATUSES = (400, 415, 422)
 _MISUSE = {"UnsupportedProtocol", "LocalProtocolError"}
 _UNSENT = {"ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "MaxRetryError", *_MISUSE}
 """The classes of httpx and urllib3 that say that the provider has not seen a request."""
@@ -63,6 +70,19 @@ class StepOutage(ModelError, RetryAfter):
 class ModelRefusal(ModelError, PermanentError):
     """The request is at fault, so sending it again would not help."""
 
+    is_bad_request = False
+    """Whether the provider has rejected its content, before the model ran."""
+
+    @property
+    def is_too_long(self) -> bool:
+        """Whether the provider says that the prompt is too long."""
+        return says_too_long(str(self))
+
+
+def says_too_long(message: str) -> bool:
+    """Return whether a provider's error, as any client reports it, says that the prompt is too long."""
+    return bool(_TOO_LONG.search(message))
+
 
 def describe_fault(message: str) -> str:
     """Return the part of an error that names the provider and its fault, or "". The rest may quote a prompt."""
@@ -89,7 +109,11 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
         outage = _unanswered(message, delay_s)
         outage.is_rate_limit = status == 429
         return outage
-    return ModelRefusal(message) if status >= 400 else ModelError(message)
+    if status < 400:
+        return ModelError(message)
+    refusal = ModelRefusal(message)
+    refusal.is_bad_request = status in _BAD_REQUEST_STATUSES
+    return refusal
 
 
 def _unanswered(message: str, delay_s: float) -> ModelOutage:

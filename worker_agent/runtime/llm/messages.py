@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.threads.budget import shorten, text_tokens
+from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT
 from worker_agent.runtime.metering.prompts import ATTACHMENT_TYPES
 
 Message = Mapping[str, Any]
@@ -111,3 +113,31 @@ def trim_history(messages: Sequence[Message], tokens_max: int) -> list[Message]:
         f"the system messages and the last turn have about {smallest} tokens, over the budget of {tokens_max}; "
         "shorten them or raise the budget"
     )
+
+
+def shortened(message: dict[str, Any], tokens_max: int) -> dict[str, Any]:
+    """Return a chat message in which no text is longer than `tokens_max`."""
+    result = dict(message)
+    content = message.get("content")
+    if isinstance(content, str):
+        result["content"] = shorten(content, tokens_max)
+    elif isinstance(content, list):
+        result["content"] = [_shortened_part(each, tokens_max) for each in content]
+    if message.get("tool_calls"):
+        result["tool_calls"] = [_shortened_call(each, tokens_max) for each in message["tool_calls"]]
+    return result
+
+
+def _shortened_part(part: Any, tokens_max: int) -> Any:
+    match part:
+        case {"type": "text", "text": str(text)}:
+            return part | {"text": shorten(text, tokens_max)}
+    return part
+
+
+def _shortened_call(call: Any, tokens_max: int) -> Any:
+    match call:
+        # A part of the arguments would not be JSON.
+        case {"function": {"arguments": str(arguments)}} if text_tokens(arguments) > tokens_max:
+            return call | {"function": call["function"] | {"arguments": ARGUMENTS_LEFT_OUT}}
+    return call

@@ -33,7 +33,7 @@ from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, WORD_CHARS_MA
 from worker_agent.runtime.metering.reservations import holds_reservation, open_reservation
 from worker_agent.runtime.metering.spans import model_span
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import ReportUsage, ReserveTokens, Runtime, SettleTokens
+from worker_agent.runtime.requests import Append, JournalEntry, ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.resources import Resources
 
 REPORT_INTERVAL_S = 0.25
@@ -65,6 +65,8 @@ class Meter:
         self._attempt = asyncio.current_task()
         self._is_closed = False
         self._open: set[_OpenCall] = set()
+        self.event_for_next_call: JournalEntry | None = None
+        """An event of the task's thread that is sent only if a model is called. It must be safe to repeat."""
         self.sent_first: list[Future[Any]] = []
         """The settlements of the calls that did not wait for a reservation."""
         self._pinged_at_s = 0.0
@@ -140,6 +142,10 @@ class Meter:
         if not is_sent:
             self.check(request)
         await self._prices.load()
+        if self.event_for_next_call and not self._is_closed:
+            append = Append([self.event_for_next_call], is_lazy=True)
+            self.event_for_next_call = None
+            await self._runtime.call(append)
         record, prefixes = self._prompts.describe(request)
         reservation_id = await self._reserve(request, record, is_sent=is_sent)
 

@@ -42,6 +42,8 @@ def admit(
     _check_options(submission, definition)
     if definition.resident_memory_mb:
         raise InvalidRequest(f"{definition.name} is a resident program; submit a task that calls its `turn`")
+    if definition.traits.summarizes_threads and not submission.is_committed:
+        raise InvalidRequest(f"{definition.name} cannot be submitted; it starts by itself when a thread is long")
     position = None
     if submission.HasField("pipeline"):
         position = submission.pipeline

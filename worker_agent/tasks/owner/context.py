@@ -30,8 +30,6 @@ class OwnerContext:
     """Change it with `TaskNode.set_catalog`."""
     delivery_tasks: dict[str, str] = field(default_factory=dict)
     """By thread id, the name of the task in the catalog that delivers its events."""
-    summary_task: str = ""
-    """The name of the task in the catalog that summarizes threads, if there is one."""
     jobs: list[Job] = field(default_factory=list)
     """Work that needs I/O."""
     has_state_writes: bool = False

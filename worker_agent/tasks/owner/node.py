@@ -89,8 +89,6 @@ class TaskNode:
         self.context.delivery_tasks = {
             each.traits.delivers_thread: name for name, each in catalog.tasks.items() if each.traits.delivers_thread
         }
-        summary_tasks = [name for name, each in catalog.tasks.items() if each.traits.summarizes_threads]
-        self.context.summary_task = min(summary_tasks, default="")
         for name in catalog.pools:
             self.dispatcher.pool(name)  # This creates it, so that an idle pool has statistics too.
         # Following the catalog looks at every queued task, and most changes only concern the instances.

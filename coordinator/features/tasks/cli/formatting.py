@@ -221,7 +221,7 @@ def catalog_table(catalog: records.Catalog) -> str:
     rows = [
         [name, task.pool, _class_name(task.priority), _parameters(task), task.description.partition("\n")[0] or NOTHING]
         for name, task in catalog.tasks.items()
-        if not task.resident_memory_mb
+        if not task.resident_memory_mb and not task.traits.summarizes_threads
     ]
     for name, pipeline in catalog.pipelines.items():
         first, stages = catalog.tasks[pipeline.stages[0].task], " -> ".join(stage.task for stage in pipeline.stages)

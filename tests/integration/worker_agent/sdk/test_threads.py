@@ -158,13 +158,13 @@ async def test_a_task_speaks_first_and_the_model_knows(tester: AppTester, model:
 
 
 async def test_attachments_reach_the_model(tester: AppTester, model: ScriptedModel) -> None:
-    files = [File(b"png", "image/png"), File(b"a,b", "text/csv", "t.csv"), File(b"%PDF", "application/pdf", "r.pdf")]
+    files = [File(b"png", "image/png"), File(b"a,b", "text/csv", "t.csv"), File(b"PK", "application/zip", "r.zip")]
     await say(tester, "chat", "look", attachments=files)
     assert model.requests[-1]["messages"][0]["content"] == [
         {"type": "text", "text": "look"},
         {"type": "image_url", "image_url": {"url": "data:image/png;base64,cG5n"}},
         {"type": "text", "text": "[Attached file t.csv (text/csv)]\na,b"},
-        {"type": "text", "text": "[Attached file r.pdf (application/pdf)]"},
+        {"type": "text", "text": "[Attached file r.zip (application/zip)]"},
     ]
 
 

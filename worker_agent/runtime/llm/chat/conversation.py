@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -33,17 +32,13 @@ from pydantic_ai.messages import (
 from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.threads.history import OUTCOME_UNKNOWN
+from coordinator.features.threads.history import EMPTY, OUTCOME_UNKNOWN, portable_call_id, valid_tool_name
 from worker_agent.runtime.llm.accounts import Api
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.messages import Message, Reply
 
-EMPTY = "(empty)"
-"""Stands for a message or a result without text, which Anthropic refuses."""
 OPENING = "(The conversation begins here.)"
 """Precedes an assistant that speaks first. Anthropic and Gemini want the user to."""
-_PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
-"""Anthropic allows these characters, and Chat Completions this length."""
 _AUDIO_TYPES = {"mp3": "audio/mpeg"}
 
 
@@ -216,20 +211,9 @@ class _Builder:
         parts: list[ModelResponsePart] = [TextPart(text) for text in texts]
         for call in message.get("tool_calls") or ():
             function = call["function"]
-            parts.append(
-                ToolCallPart(function["name"], function.get("arguments") or "{}", self._portable_id(call["id"]))
-            )
+            call_id = portable_call_id(call["id"], self._used_ids)
+            parts.append(ToolCallPart(valid_tool_name(function["name"]), function.get("arguments") or "{}", call_id))
         return ModelResponse(parts)
-
-    def _portable_id(self, call_id: str) -> str:
-        """Return an id that every API accepts. It depends only on what precedes it, which keeps prompts cacheable."""
-        number = len(self._used_ids)
-        # Some servers number the calls of each reply from 0, and Anthropic refuses an id that occurs twice.
-        while call_id in self._used_ids or not _PORTABLE_CALL_ID.fullmatch(call_id):
-            number += 1
-            call_id = f"call_{number}"
-        self._used_ids.add(call_id)
-        return call_id
 
 
 def _unwrapped(content: list[UserContent]) -> str | list[UserContent]:

@@ -16,7 +16,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.features.tasks.model import FINAL_STATES, summary_task_name
 from coordinator.features.threads import model
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
@@ -51,11 +51,15 @@ class Summaries:
             turn.summary_arguments = ""
         self._transcripts.save(edit)
 
-    def start_task(self, edit: ThreadEdit, turn: TurnRow) -> None:
+    def start_task(self, edit: ThreadEdit, turn: TurnRow, task: Task) -> None:
         """Accept the summary task that an ending turn has asked for, unless one is unfinished or has just failed."""
         head = edit.head
-        name = self._context.summary_task
-        if not name or head.is_deleting or turn.superseded_by:
+        name = summary_task_name(task.name)
+        definition = self._context.catalog.tasks.get(name)
+        # The instances of another pool must not get to read the thread by registering that name.
+        if definition is None or not definition.traits.summarizes_threads or definition.pool != task.pool:
+            return
+        if head.is_deleting or turn.superseded_by:
             return
         previous = self._table.row(edit.home, head.summary_task) if head.summary_task else None
         if previous is None or previous.task.state == lifecycle.SUCCEEDED:

@@ -98,7 +98,7 @@ class Turns:
         )
         self._transcripts.append(edit, end, turn)
         if turn.summary_arguments:
-            self._summaries.start_task(edit, turn)
+            self._summaries.start_task(edit, turn, task)
         found.head.turns.remove(turn)
         self._transcripts.save(edit)
 

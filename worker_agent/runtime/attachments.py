@@ -1,0 +1,159 @@
+"""Give the events of a thread, with their attachments, the form of chat messages."""
+
+from __future__ import annotations
+
+import base64
+import re
+from typing import Any, TypeAlias
+
+from coordinator.api import records
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.transfer import download_value
+from coordinator.features.threads.history import (
+    EMPTY,
+    TEXT_FILE_CHARS_MAX,
+    files_start,
+    is_text_file,
+    repair_calls,
+)
+from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX
+from worker_agent.runtime.history import ThreadHistory
+from worker_agent.runtime.llm.documents import PDF_TYPE, PdfTexts
+from worker_agent.runtime.llm.messages import shortened
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.requests import Runtime
+from worker_agent.runtime.resources import Resources
+from worker_agent.runtime.values.blobs import TaskBlobs
+
+AnyAttachment: TypeAlias = records.Attachment | Attachment
+Json: TypeAlias = dict[str, Any]
+
+IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
+"""Those that providers take."""
+_FILE_NAME_CHARS_MAX = 60
+"""A character takes up to four bytes, and file systems allow 255."""
+
+
+class ChatMessages:
+    """Builds the messages of one attempt."""
+
+    def __init__(self, runtime: Runtime, resources: Resources) -> None:
+        self._runtime = runtime
+        self._resources = resources
+
+    async def of_history(self, history: ThreadHistory, *, pdf_as_text: bool) -> list[Json]:
+        """Return a history as messages that every provider accepts."""
+        messages: list[Json] = [{"role": "user", "content": text} for text in history.opening]
+        with_content = _positions_with_content(history)
+        for turn in history.turns:
+            tokens_max = history.tokens_max(turn)
+            text_tokens_max = turn.text_tokens_max(tokens_max) if turn.tokens > tokens_max else None
+            for event in turn.events:
+                message = _message(event)
+                if event.attachments:
+                    has_content = event.position in with_content
+                    message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
+                messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
+            if turn.note:
+                messages.append({"role": "user", "content": turn.note})
+        repair_calls(messages)
+        return messages
+
+    async def download(self, attachment: AnyAttachment) -> bytes:
+        """See `Thread.download`."""
+        reference = parse_reference(attachment.reference)
+        if reference is None:
+            raise InvalidRequest(f"the attachment is not stored; fetch {attachment.url[:200]!r} yourself")
+        return await download_value(TaskBlobs(self._runtime), reference)
+
+    async def content_part(self, attachment: AnyAttachment, *, pdf_as_text: bool) -> Json:
+        """See `Thread.content_part`."""
+        kind = attachment.media_type.lower()
+        if attachment.url and kind.startswith("image/"):
+            return {"type": "image_url", "image_url": {"url": attachment.url}}
+        if attachment.url or not (kind in IMAGE_TYPES or kind == PDF_TYPE or is_text_file(kind)):
+            return name_part(attachment)
+        try:
+            content = await self.download(attachment)
+        except Refused as error:  # It is one of the user's blobs, which they may delete.
+            if error.reason is not RefusalReason.NOT_FOUND:
+                raise
+            return name_part(attachment)
+
+        if not content:
+            return name_part(attachment)
+        if kind in IMAGE_TYPES:
+            return {"type": "image_url", "image_url": {"url": _data_url(kind, content)}}
+        if kind != PDF_TYPE:
+            text = content.decode(errors="replace")
+            if len(text) > TEXT_FILE_CHARS_MAX:
+                text = text[:TEXT_FILE_CHARS_MAX] + "\n[The rest of this file is left out, because it is too long.]"
+        elif pdf_as_text:
+            text = await self._resources.get(PdfTexts).text_of(content)
+        else:
+            file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
+            return {"type": "file", "file": file}
+        return {"type": "text", "text": f"{_label(attachment)}\n{text}"}
+
+    async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
+        parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
+        for attachment in event.attachments:
+            if has_content:
+                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text))
+            else:
+                parts.append(name_part(attachment))
+        return parts
+
+
+def name_part(attachment: AnyAttachment) -> Json:
+    """Return the part of a message that only names an attachment."""
+    return {"type": "text", "text": _label(attachment)}
+
+
+def workspace_path(attachment: AnyAttachment) -> str:
+    """Return where an attachment is saved. The user chooses its name, which may be a path or that of another file."""
+    last_part = re.split(r"[/\\]", attachment.filename)[-1]
+    name = re.sub(r"[^\w.-]", "_", last_part)[-_FILE_NAME_CHARS_MAX:].strip(".-")
+    return f"attachments/{digest(attachment.reference)[:8]}/{name or 'file'}"
+
+
+def _message(event: ThreadEvent) -> Json:
+    """Return an event as a message, without its attachments."""
+    role = event.type
+    message: Json = {"role": role, "content": event.text}
+    if role == "tool":
+        message["tool_call_id"] = event.tool_call_id
+        if not event.text.strip():
+            message["content"] = EMPTY
+    elif event.tool_calls:
+        message["tool_calls"] = [
+            {"id": each.id, "type": "function", "function": {"name": each.name, "arguments": each.arguments}}
+            for each in event.tool_calls
+        ]
+    return message
+
+
+def _positions_with_content(history: ThreadHistory) -> set[int]:
+    """Return the positions of the messages whose files a model gets: the latest that fit one request."""
+    turns = history.turns[files_start(history.turns) :]
+    # Providers take no file from the assistant.
+    messages = [each for turn in turns for each in turn.events if each.attachments and each.type == "user"]
+    positions = set()
+    size_bytes = 0
+    for message in reversed(messages):
+        references = [parse_reference(each.reference) for each in message.attachments]
+        size_bytes += sum(each.size_bytes for each in references if each)
+        if size_bytes > ATTACHMENT_BYTES_MAX:
+            break
+        positions.add(message.position)
+    return positions
+
+
+def _label(attachment: AnyAttachment) -> str:
+    return f"[Attached file {attachment.filename or attachment.url or 'without a name'} ({attachment.media_type})]"
+
+
+def _data_url(media_type: str, content: bytes) -> str:
+    return f"data:{media_type};base64,{base64.b64encode(content).decode()}"

@@ -1,0 +1,35 @@
+"""Find the context window of `llm.model`, and the limits of a history that follow from it."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from coordinator.features.threads.budget import HistoryLimits
+from worker_agent.runtime.llm.endpoint import ModelEndpoint
+from worker_agent.runtime.metering.prices import Prices
+from worker_agent.runtime.resources import Resources
+
+
+async def history_limits(resources: Resources) -> HistoryLimits:
+    """Return the limits that `[llm]` implies."""
+    settings = resources.settings.llm
+    window_tokens = settings.window_tokens
+    if not window_tokens:
+        accounts = resources.get(ModelEndpoint).accounts
+        model = accounts.parse(settings.model)
+        if accounts.is_configured(model.api.provider):  # An app without a model should not load the table.
+            await resources.get(Prices).load()
+            window_tokens = _listed_window_tokens(model.name)
+    return HistoryLimits(settings.history_tokens_max, window_tokens)
+
+
+@cache
+def _listed_window_tokens(model: str) -> int:
+    """Return a model's window according to genai-prices, or 0."""
+    from genai_prices.data_snapshot import get_snapshot
+
+    try:
+        _, listed = get_snapshot().find_provider_model(model, provider=None, provider_id=None, provider_api_url=None)
+    except LookupError:
+        return 0
+    return listed.context_window or 0
