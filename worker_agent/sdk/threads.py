@@ -190,7 +190,6 @@ class Threads:
         self._replay = replay
         self._inbox = inbox
         self._meter = meter
-        self._own: Thread | None = None
 
     def get(self, thread: str) -> Thread:
         """Return a thread, which need not exist yet.
@@ -198,10 +197,7 @@ class Threads:
         Args:
             thread: Its id: up to 128 ASCII letters, digits and . _ - : @
         """
-        if model.check_thread_id(thread) != self._invocation.thread:
-            return Thread(self, thread)
-        self._own = self._own or Thread(self, thread)  # It remembers what this turn has read.
-        return self._own
+        return Thread(self, model.check_thread_id(thread))
 
     async def list(self, *, start: str = "", limit: int = 100) -> records.ThreadList:
         """Return a page of the threads, the most recently updated one first.
@@ -423,8 +419,7 @@ class Thread:
         """
 
         async def has_resident() -> str:
-            encoded: str = await self._replay.request(ReadThread(self.id, before=0, limit=1))
-            page = ThreadPage.FromString(base64.b64decode(encoded))
+            page = await self._page(0, 1)
             return json.dumps(page.thread.has_resident)
 
         if json.loads(await self._replay.read(f"thread {self.id}", has_resident, "has_resident") or ""):
@@ -436,6 +431,11 @@ class Thread:
         """Delete the thread at once, with its attachments and its keys, and cancel its turns."""
         self._inbox.note_effect()
         await write_entries(self._replay, "ctx.thread.delete", self.id, [thread_entry(self.id)])
+
+    async def _page(self, before: int, limit: int) -> ThreadPage:
+        """Return a page as it is now. It is not recorded."""
+        encoded: str = await self._replay.request(ReadThread(self.id, before, limit))
+        return ThreadPage.FromString(base64.b64decode(self._replay.admit(encoded)))
 
     def _own_turns(self) -> builtins.list[str]:
         """Return the ids of this task and of those whose messages it has taken, if it is a turn of this thread."""

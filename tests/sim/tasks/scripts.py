@@ -25,8 +25,8 @@ CATALOG = Catalog(
 CATALOG.tasks["talk"].CopyFrom(
     TaskDefinition(name="talk", pool=POOL, serial=True, is_serial_in_thread=True, attempts_max=1000)
 )
-CATALOG.tasks["summarize"].CopyFrom(
-    TaskDefinition(name="summarize", pool=POOL, attempts_max=1000, traits={"summarizes_threads": True})
+CATALOG.tasks["summaries.talk"].CopyFrom(
+    TaskDefinition(name="summaries.talk", pool=POOL, attempts_max=1000, traits={"summarizes_threads": True})
 )
 ERASED = "eve"
 USERS = ("ann", "bob", "cy", "dee", ERASED)

@@ -94,7 +94,7 @@ class ThreadOracle(Oracle):
             if event.type == "rewind":
                 assert any(each.type == "user" and each.position > event.position for each in events), "half an edit"
         tasks = [each.row.task for each in self.unfinished.values() if each.row.task.user == record.user]
-        assert sum(each.name == "summarize" for each in tasks) <= 1, "a thread has two summary tasks"
+        assert sum(each.name == "summaries.talk" for each in tasks) <= 1, "a thread has two summary tasks"
         if events:
             last_turn = max(each.position for each in self.transcripts[record.user].events if each.type == "user")
             for task in tasks:
@@ -198,7 +198,7 @@ class ThreadWorld(World):
     oracle: ThreadOracle
 
     def add_callers(self) -> None:
-        self.scripts.add("summarize", "", ("summarize", None))
+        self.scripts.add("summaries.talk", "", ("summarize", None))
         callers = [self._post] * 5 + [self._edit] * 3 + [self._answer] * 4 + [self._check] * 2 + [self._reset]
         for _ in range(80):
             caller = partial(self.start, self.rng.choice(callers), self.rng.choice(TALKERS))

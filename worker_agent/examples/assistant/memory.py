@@ -35,10 +35,15 @@ async def remember(ctx: Context, fact: str) -> str:
     return "Remembered."
 
 
+async def current_time(ctx: Context) -> str:
+    """Tell the user's local time of day."""
+    return f"{await agenda.local_time(ctx):%H:%M}"
+
+
 async def instructions(ctx: Context) -> dict[str, str]:
-    """Return the system message."""
+    """Return the system message. It has no time of day, which would keep the provider from caching any prompt."""
     identity, facts, now = await read(ctx, "IDENTITY.md"), await read(ctx, "MEMORY.md"), await agenda.local_time(ctx)
-    text = f"{identity or IDENTITY}\n{RULES}\n\nMEMORY.md:\n{facts}\nIt is {now:%A %Y-%m-%d %H:%M} ({now.tzinfo})."
+    text = f"{identity or IDENTITY}\n{RULES}\n\nMEMORY.md:\n{facts}\nToday is {now:%A %Y-%m-%d} ({now.tzinfo})."
     return {"role": "system", "content": text}
 
 
@@ -46,6 +51,7 @@ async def think(ctx: Context, request: str, material: str) -> str:
     """Ask the model in private, and return "" if it has nothing to say. Nobody is watching, so it gets no tools."""
     if not material:
         return ""
-    question = {"role": "user", "content": f"{request} If there is nothing, reply {NOTHING}.\n\n{material}"}
+    request += f" If there is nothing, reply {NOTHING}. It is {await current_time(ctx)}."
+    question = {"role": "user", "content": f"{request}\n\n{material}"}
     text = (await ctx.llm.chat([await instructions(ctx), question])).text.strip()
     return "" if text.startswith(NOTHING) else text

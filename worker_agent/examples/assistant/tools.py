@@ -25,7 +25,7 @@ Hour = Annotated[int, Field(ge=0, le=23)]
 
 async def available(ctx: Context) -> list[Tool]:
     """Return the tools that are set up for this user."""
-    tools: list[Tool] = [memory.remember, shell, set_clock, remind, add_todo, list_plans, cancel]
+    tools: list[Tool] = [memory.remember, memory.current_time, shell, set_clock, remind, add_todo, list_plans, cancel]
     if find_spec("playwright"):
         tools += [browse, watch]
     if await ctx.state.get("mail/account"):

@@ -23,15 +23,18 @@ PAY = {"id": "c1", "name": "pay", "arguments": "{}"}
 
 
 class Chat:
-    """Ann's threads. "work" answers side by side, "chat" in order, and "second" summarizes."""
+    """Ann's threads. "work" answers side by side, "chat" in order, and "summaries.work" summarizes."""
 
     def __init__(self) -> None:
         self.fleet = Fleet()
         self.fleet.state_settings = StateSettings()
         self.fleet.catalog = copy(self.fleet.catalog)
-        self.fleet.catalog.tasks["second"].traits.summarizes_threads = True
+        summaries = self.fleet.catalog.tasks["summaries.work"]
+        summaries.name = "summaries.work"
+        summaries.pool = self.fleet.catalog.tasks["work"].pool
+        summaries.traits.summarizes_threads = True
         self.fleet.failover()
-        self.fleet.attach(slots=4)
+        self.fleet.attach(slots=4, names=list(self.fleet.catalog.tasks))
 
     @property
     def owner(self) -> Owner:
@@ -70,7 +73,7 @@ class Chat:
         turn = self.start(text)
         send(turn, type="long_history", value='{"tokens": 9}')
         turn.finish(result=f'"re {text}"')
-        return [each for each in self.fleet.assigned if each.assignment.name == "second"]
+        return [each for each in self.fleet.assigned if each.assignment.name == "summaries.work"]
 
     def summarize(self, task: Attempt, history: ThreadPage, text: str, *turns: int) -> None:
         covers = span_of_turns(history.events, turns, history.summary.covers)
@@ -260,6 +263,12 @@ def test_a_summary_of_a_deleted_thread_does_not_reach_its_successor(chat: Chat) 
     chat.talk("one")
     chat.summarize(task, history, "the secret", 1)
     assert chat.texts("all") == ["one", "re one"]
+
+
+def test_a_summary_task_of_another_pool_is_not_started(chat: Chat) -> None:
+    chat.fleet.catalog.tasks["summaries.work"].pool = "other"
+    chat.ask_for_summary("secret")
+    assert not chat.owner.threads.get(chat.owner.home("ann"), "a", Scope()).summary_task
 
 
 def test_a_thread_has_one_summary_task_and_backs_off_after_a_failure(chat: Chat) -> None:
