@@ -108,7 +108,7 @@ def test_a_jwt_is_a_user_token(call: Gateway, provider: Provider) -> None:
         call(ann, request, 403)
     call(ann, f"GET /v1/tasks/{task['id']}/steps", 403)
     call(provider.sign_in("bob"), f"GET /v1/tasks/{task['id']}", 404)
-    assert "Audience" in call(provider.sign_in("ann", "other-app"), NOTE, 401)["message"]
+    assert "another app" in call(provider.sign_in("ann", "other-app"), NOTE, 401)["message"]
 
 
 def test_a_client_finds_the_issuer_from_a_refusal(call: Gateway, provider: Provider) -> None:

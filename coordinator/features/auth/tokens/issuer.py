@@ -35,6 +35,8 @@ FETCH_PAUSE_S = 5.0
 FETCH_TIMEOUT_S = 3.0
 DOCUMENT_BYTES_MAX = 256 << 10
 CLOCK_SKEW_S_MAX = 30
+_CHOSEN_BY_USERS = ("email", "phone_number")
+"""OpenID Connect lets users state any value for these claims. Only NAME_verified shows that it is theirs."""
 
 _log = logging.getLogger(__name__)
 
@@ -105,8 +107,7 @@ class Issuer:
                     secret,
                     key,
                     [key.algorithm_name],
-                    {"require": ["exp", "iat", settings.user_claim]},
-                    audience=settings.audiences,
+                    {"require": ["exp", "iat", settings.user_claim, settings.audience_claim], "verify_aud": False},
                     issuer=settings.issuer,
                     leeway=CLOCK_SKEW_S_MAX,
                 )
@@ -116,8 +117,8 @@ class Issuer:
                 continue
             except (jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError) as error:
                 raise Unauthenticated(f"the token is invalid ({str(error)[:200]}); sign in again") from None
-            if claims.get(f"{settings.user_claim}_verified") in (False, "false"):
-                raise Unauthenticated(f"the token's {settings.user_claim} is not verified; confirm it with the issuer")
+            _check_audience(claims, settings)
+            _check_verified(claims, settings.user_claim)
             return Token(NAME, "service", b"", issued_ms, expires_ms, scope, b"")
         return None
 
@@ -158,6 +159,23 @@ class Issuer:
         if problem := SECURE_URL.function(keys_url := str(found["jwks_uri"])):
             raise ValueError(f"its jwks_uri {keys_url!r} {problem}")
         return keys_url
+
+
+def _check_audience(claims: dict[str, Any], settings: SignInSettings) -> None:
+    """Raise Unauthenticated unless a token is for this app. Like `aud`, the claim may be a string or a list."""
+    value = claims[settings.audience_claim]
+    audiences = value if isinstance(value, list) else [value]
+    if not any(each in settings.audiences for each in audiences):
+        raise Unauthenticated(f"the token's `{settings.audience_claim}` claim names another app; sign in to this one")
+
+
+def _check_verified(claims: dict[str, Any], user_claim: str) -> None:
+    """Raise Unauthenticated if the user's id may be somebody else's address."""
+    verified = claims.get(f"{user_claim}_verified")
+    if verified is None and user_claim not in _CHOSEN_BY_USERS:
+        return
+    if verified is not True and verified != "true":  # Some issuers send a string.
+        raise Unauthenticated(f"the token's `{user_claim}_verified` claim is not true; confirm it with the issuer")
 
 
 async def _get(session: aiohttp.ClientSession, url: str) -> Any:

@@ -25,9 +25,13 @@ class SignInSettings:
     jwks_url: Annotated[str, SECURE_URL] = ""
     """Where its public keys are; empty to read that from its OpenID Connect or OAuth metadata."""
     audiences: tuple[str, ...] = ()
-    """A token's `aud` claim must have one of these. Required."""
+    """A token's `audience_claim` must have one of these. Required."""
+    audience_claim: Annotated[str, matches(".+", "is empty; name a claim")] = "aud"
+    """The claim that says which app a token is for. If your issuer sets no `aud`, name another, such as `client_id`
+    or `azp`. Users must not be able to choose its value."""
     user_claim: Annotated[str, matches(".+", "is empty; name a claim")] = "sub"
-    """The claim that has the user's id. Users must not be able to choose its value."""
+    """The claim that has the user's id. Users must not be able to choose its value. An `email` counts only if
+    `email_verified` is true."""
     tasks: Annotated[tuple[str, ...], NAME] = ()
     """The tasks and pipelines that its users may submit and see. Required."""
     priority_max: Literal["", "P0", "P1", "P2", "P3", "P4", "P5", "P6"] = ""
@@ -38,6 +42,7 @@ class SignInSettings:
     def check(self, report: Report, path: KeyPath) -> None:
         """Require the limits, because anyone may be able to get some token from the issuer."""
         if self.issuer and not self.audiences:
-            report.reject((*path, "audiences"), "is empty; list the `aud` claim of the tokens that are for this app")
+            problem = f"is empty; list the `{self.audience_claim}` claim of the tokens that are for this app"
+            report.reject((*path, "audiences"), problem)
         if self.issuer and not 1 <= len(self.tasks) <= TASK_NAMES_MAX:
             report.reject((*path, "tasks"), f"must list the 1 to {TASK_NAMES_MAX} tasks that users may submit")

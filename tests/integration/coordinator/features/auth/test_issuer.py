@@ -20,6 +20,8 @@ from coordinator.features.auth.tokens.settings import SignInSettings
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 SHARED = b"x" * 32
 
+ANN = {"email": "ann", "email_verified": True}
+
 
 class Site:
     """An issuer with a path, which has only the metadata of RFC 8414, and also publishes a symmetric key."""
@@ -39,7 +41,7 @@ class Site:
 
     async def identify(self, key: Any = KEY, algorithm: str = "ES256", kid: str = "a", **changes: object) -> Any:
         now_s = int(time.time())
-        claims = {"iss": self.url, "aud": ["x", "app"], "email": "ann", "iat": now_s, "exp": now_s + 60} | changes
+        claims = {"iss": self.url, "aud": ["x", "app"], "iat": now_s, "exp": now_s + 60} | ANN | changes
         present = {name: value for name, value in claims.items() if value is not None}
         return await self.issuer.identify(jwt.encode(present, key, algorithm, {"kid": kid}))
 
@@ -51,7 +53,9 @@ async def site() -> AsyncIterator[Site]:
     async with Server(application) as server:
         site.url = str(server.make_url("/tenant"))
         site.clock.advance(time.time() - site.clock.wall_ms() / 1000)
-        site.issuer = Issuer(SignInSettings(site.url, "", ("app",), "email", ("chat",)), site.clock)
+        site.issuer = Issuer(
+            SignInSettings(site.url, audiences=("app",), user_claim="email", tasks=("chat",)), site.clock
+        )
         yield site
         await site.issuer.close()
 
@@ -61,7 +65,8 @@ async def test_only_complete_and_current_tokens_with_a_public_key_are_accepted(s
     soon_s = int(time.time()) + 50
     cases: list[dict[str, Any]] = [{name: None} for name in ("aud", "email", "iat", "exp")]
     cases += [{"iss": "https://other"}, {"aud": "x"}, {"nbf": soon_s}, {"iat": soon_s}, {"exp": soon_s - 55}]
-    cases += [{"email": each} for each in ("", 7, ["ann"], SYSTEM_PREFIX)] + [{"email_verified": False}]
+    cases += [{"email": each} for each in ("", 7, ["ann"], SYSTEM_PREFIX)]
+    cases += [{"email_verified": each} for each in (None, False, "false", "", 1)]
     cases += [{"key": OTHER_KEY}, {"key": None, "algorithm": "none"}, {"exp": float("inf")}]
     cases += [{"key": SHARED, "algorithm": "HS256", "kid": kid} for kid in ("a", "shared")]
     for case in cases:
@@ -70,9 +75,22 @@ async def test_only_complete_and_current_tokens_with_a_public_key_are_accepted(s
     assert (await site.identify(iss=None), await site.issuer.identify("junk")) == (None, None)
 
 
+async def test_another_claim_can_stand_for_the_audience(site: Site) -> None:
+    """Only that claim counts then, and only as a whole."""
+    await site.issuer.close()
+    settings = SignInSettings(site.url, audiences=("app",), audience_claim="client_id", tasks=("chat",))
+    site.issuer = Issuer(settings, site.clock)
+    for audience in (None, "other"):
+        token = await site.identify(sub="bob", aud=audience, client_id="app")
+        assert token.scope.user == "bob"
+    for client_id in (None, "other", "ap", "app2", {"app": 1}, []):
+        with pytest.raises(Unauthenticated, match="client_id"):
+            await site.identify(sub="bob", client_id=client_id)
+
+
 async def test_a_cached_token_expires(site: Site) -> None:
     now_s = int(time.time())
-    token = jwt.encode({"iss": site.url, "aud": "app", "email": "ann", "iat": now_s, "exp": now_s + 60}, KEY, "ES256")
+    token = jwt.encode({"iss": site.url, "aud": "app", "iat": now_s, "exp": now_s + 60} | ANN, KEY, "ES256")
     assert await site.issuer.identify(token)
     site.clock.advance(61)
     with pytest.raises(Unauthenticated, match="expired"):
