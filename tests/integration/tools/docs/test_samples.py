@@ -17,6 +17,7 @@ from tests.integration.tools.docs.reader import Reader
 from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
 from tests.support.servers.programs import GRPCURL, require_program
 from tools.docs.site.pages import DOCS
+from worker_agent.testing import StandInModel
 
 pytestmark = pytest.mark.full
 
@@ -49,10 +50,11 @@ def running(
         workers=(replace(config.workers[0], gateway_address=gateway), *config.workers[1:]),
     )
     grpcurl = require_program(GRPCURL)
-    with pytest.MonkeyPatch.context() as patch:
+    # The cluster starts a stand-in of its own. This one is for the reader's commands, such as `clusterctl doctor`.
+    with pytest.MonkeyPatch.context() as patch, StandInModel() as model:
         for name in [name for name in os.environ if name.startswith(("CLUSTER_", "XDG_STATE_HOME"))]:
             patch.delenv(name)
-        variables = {
+        variables = model.environment | {
             "HOME": str(home),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}{os.pathsep}{grpcurl.parent}",
             "no_proxy": "*",
