@@ -73,7 +73,7 @@ async def submit_detached(
     await ctx._submitter.submit(child)
 
 
-def wait_if_pool_is_full(refusal: Exception) -> None:
+def raise_outage_if_pool_is_full(refusal: Exception) -> None:
     """Raise Outage if a submission was refused for lack of room in its pool, so that the task is tried again.
 
     After any other refusal the caller drops the message. It serves many users, and one user's limit must not hold up

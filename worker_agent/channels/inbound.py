@@ -28,7 +28,7 @@ from coordinator.features.threads.model import (
     message_arguments,
 )
 from worker_agent.channels import model
-from worker_agent.channels.common import now_ms, submit_detached, wait_if_pool_is_full
+from worker_agent.channels.common import now_ms, raise_outage_if_pool_is_full, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.links import CODE_TTL_S, Link, Links
 from worker_agent.channels.model import Answer, Incoming, Media
@@ -67,7 +67,7 @@ class Router:
                 await ctx.state.delete(address_key)
             return
         except (UserSuspended, QuotaExceeded, QueueFull) as error:
-            wait_if_pool_is_full(error)
+            raise_outage_if_pool_is_full(error)
             ctx.log.warning("refused a message: %s", error)
             return
 

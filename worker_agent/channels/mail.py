@@ -17,7 +17,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.base import Channel
-from worker_agent.channels.common import register_task, wait_if_pool_is_full
+from worker_agent.channels.common import raise_outage_if_pool_is_full, register_task
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
 from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing, find_link_code
@@ -160,7 +160,7 @@ class Email(Channel):
             try:
                 await self._submit_check(ctx, claim.mail_id, user=sender_user)
             except (QueueFull, QuotaExceeded) as error:
-                wait_if_pool_is_full(error)
+                raise_outage_if_pool_is_full(error)
                 ctx.log.warning("refused mail %s: %s", claim.mail_id, error)
         await ctx.state.put("cursor", new_mail.next_cursor)
 

@@ -78,8 +78,8 @@ class Cancel(Request[None]):
     number: int
 
 
-class OutOfTime(Request[tuple[float, str]]):
-    """See `Replay.out_of_time`."""
+class HandleTimeout(Request[tuple[float, str]]):
+    """See `Replay.handle_timeout`."""
 
     number: int
 
@@ -166,7 +166,7 @@ Command: TypeAlias = (
     | Start
     | RunAttempt
     | Cancel
-    | OutOfTime
+    | HandleTimeout
     | AnnounceMessage
     | ForgetUser
     | CollectMetrics

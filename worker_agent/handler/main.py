@@ -54,9 +54,9 @@ from worker_agent.handler.commands import (
     Command,
     ForgetUser,
     HandlerResult,
+    HandleTimeout,
     ListWebhooks,
     Load,
-    OutOfTime,
     Ping,
     RouteWebhook,
     RunAttempt,
@@ -157,8 +157,8 @@ class _Service:
             case Cancel(number):
                 self._cancel(number)
                 return command.respond(None)
-            case OutOfTime(number):
-                return command.respond(self._runner.out_of_time(self._running.get(number, [None])[0]))
+            case HandleTimeout(number):
+                return command.respond(self._runner.handle_timeout(self._running.get(number, [None])[0]))
             case AnnounceMessage(task_id, attempt, message_id, may_take):
                 self._runner.interrupt(task_id, attempt, message_id, may_take)
                 return command.respond(None)

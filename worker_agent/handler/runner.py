@@ -201,10 +201,10 @@ class Runner:
             await replay.finish()
             return text, replay.changes
 
-    def out_of_time(self, task: object) -> tuple[float, str]:
-        """Return `Replay.out_of_time` for the attempt that an asyncio task runs."""
+    def handle_timeout(self, task: object) -> tuple[float, str]:
+        """Return `Replay.handle_timeout` for the attempt that an asyncio task runs."""
         context = self._contexts.get(task)
-        return context._replay.out_of_time() if context else (0, "")
+        return context._replay.handle_timeout() if context else (0, "")
 
     def interrupt(self, task_id: str, attempt: int, message_id: str, may_take: bool) -> None:
         """Pass a newer message to `Inbox.interrupt` of an attempt, if it still runs."""

@@ -151,7 +151,7 @@ class QuotaSimulation:
     def park(self, entry: QueueEntry) -> None:
         raise AssertionError("the owner never stalls")
 
-    def has_followers_in_line(self, entry: QueueEntry) -> bool:
+    def has_tasks_behind(self, entry: QueueEntry) -> bool:
         return False
 
     def _finish(self, claim: Claim, result: dispatch_pb2.AttemptResult) -> None:

@@ -301,7 +301,7 @@ class Replay:
                 self._fatal.fail(NeedsOwnProcess("it reads stored values with very many items"))
         return text
 
-    def out_of_time(self) -> tuple[float, str]:
+    def handle_timeout(self) -> tuple[float, str]:
         """Return the time left on the running steps' own timeouts, and the name of a step that must not repeat.
 
         It is called when the task's timeout expires. If the handler has already raised, or its replay is stuck, it ends

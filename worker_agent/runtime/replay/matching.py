@@ -137,7 +137,7 @@ class Matcher:
         if self._waits.is_draining:
             # The handler has already raised. It never sees this result, which therefore compensates for no failure.
             call.is_ordered = False
-            call.began_after = 0
+            call.began_after = 0  # For retries.py: the step that has failed may then run again.
         call.finished_ms = call.finished_ms or now_ms()
         self._journal.add(call)
         self._order.add(call)

@@ -72,7 +72,7 @@ class Source(Protocol):
     def park(self, entry: QueueEntry) -> None:
         """Take a ready task out of its queue until the owner is no longer stalled."""
 
-    def has_followers_in_line(self, entry: QueueEntry) -> bool:
+    def has_tasks_behind(self, entry: QueueEntry) -> bool:
         """Return whether other serial tasks wait for a task."""
 
 

@@ -184,9 +184,8 @@ class Pool:
                 self.move(successor, Phase.READY)
         elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER:
             self._gates.close(entry, self._clock.wall_ms(), result.retry_after_s)
-        elif (
-            entry.phase is Phase.READY and entry.pool == self.name
-        ):  # Only that instance was full, so it keeps its turn.
+        elif entry.phase is Phase.READY and entry.pool == self.name:
+            # Only that instance was full, so the task keeps its turn.
             self.ready.move_to_front(entry)
 
     # Instances
@@ -295,7 +294,7 @@ class Pool:
         if not self.forecast.is_too_late(entry, self._clock.monotonic(), self._clock.wall_ms()):
             return False
         # The prediction can be wrong, so it never leaves a slot unused.
-        if not entry.owner.has_followers_in_line(entry):
+        if not entry.owner.has_tasks_behind(entry):
             free_slots = count_free_slots(self.routing.usable_for(entry))
             if not 0 < free_slots < lane.size:
                 return False

@@ -2,7 +2,7 @@
 
 A *flow* is the tasks with the same user, handler and class. When an attempt is throttled, its flow's *gate* closes for
 the throttle's delay. The gate then admits one task, and twice as many every `STEP_MS`, until another attempt is
-throttled.
+throttled. A gate also closes while the user's items are backed up in a pipeline's next stage.
 
 Invariant: a backlog of any size costs only a few wasted attempts per delay, and delays no other flow.
 

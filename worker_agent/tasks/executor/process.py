@@ -38,9 +38,9 @@ from worker_agent.handler.commands import (
     CodeSnapshot,
     CollectLatencies,
     CollectMetrics,
+    HandleTimeout,
     ListWebhooks,
     Load,
-    OutOfTime,
     Ping,
     RunAttempt,
     RunResult,
@@ -182,7 +182,7 @@ class AttemptProcess(Protocol):
 
     def call(self, command: AnnounceMessage) -> asyncio.Future[Any]: ...
 
-    async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]: ...
+    async def handle_timeout(self, attempt: RunningAttempt) -> tuple[float, str]: ...
 
 
 class HandlerProcess:
@@ -330,12 +330,12 @@ class HandlerProcess:
             if not self.attempts and self.retired.is_set():
                 self._ending.set()
 
-    async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]:
-        """Return the result of `Replay.out_of_time` for an attempt, or (0, "") if the process does not answer."""
+    async def handle_timeout(self, attempt: RunningAttempt) -> tuple[float, str]:
+        """Return the result of `Replay.handle_timeout` for an attempt, or (0, "") if the process does not answer."""
         number = next((number for number, each in self.attempts.items() if each is attempt), None)
         if number is not None:
             with contextlib.suppress(ChannelClosed, TimeoutError):
-                return await asyncio.wait_for(self.call(OutOfTime(number)), CANCEL_GRACE_S)
+                return await asyncio.wait_for(self.call(HandleTimeout(number)), CANCEL_GRACE_S)
         return 0, ""
 
     async def _cancel(self, number: int, reply: asyncio.Future[Any], name: str) -> None:

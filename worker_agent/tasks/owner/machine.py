@@ -403,7 +403,7 @@ class Owner:
         """Take a ready task out of its queue while this owner is stalled."""
         self.placement.park(entry)
 
-    def has_followers_in_line(self, entry: QueueEntry) -> bool:
+    def has_tasks_behind(self, entry: QueueEntry) -> bool:
         """Return whether other serial tasks wait for a task."""
         line = cast(LiveTask, entry).line
         return line is not None and len(line.tasks) > 1

@@ -62,7 +62,7 @@ class LocalProcess:
         """See `Processes`."""
         return self
 
-    async def out_of_time(self, attempt: RunningAttempt) -> tuple[float, str]:
+    async def handle_timeout(self, attempt: RunningAttempt) -> tuple[float, str]:
         """Extend every timeout, because the handler may be at a breakpoint."""
         return FOREVER_S, ""
 

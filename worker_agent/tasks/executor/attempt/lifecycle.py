@@ -175,7 +175,7 @@ class ExecutorAttempt:
             self._is_cancellable = True
             try:
                 process = await self._acquire_process()
-            except (QuotaTooSmall, QuotaExceeded):
+            except (QuotaTooSmall, QuotaExceeded):  # Every other instance would refuse the task too.
                 raise
             except CoordinatorError as error:  # This instance is at fault, so the task loses no attempt.
                 outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
@@ -335,14 +335,16 @@ class ExecutorAttempt:
         assignment = self._assignment
         process = self._state.process
         is_at_deadline = 0 < assignment.deadline_unix_ms <= self._clock.wall_ms() + DEADLINE_SLACK_MS
-        stuck_step = ""
+        unrepeatable_step = ""
         if process and not is_at_deadline:
-            left_s, stuck_step = await process.out_of_time(self)
+            left_s, unrepeatable_step = await process.handle_timeout(self)
             if left_s:
                 self._limit.update(is_idle=self.waiter.is_idle, renews=True, extra_s=left_s)
                 return
         reason = f"timed out after {assignment.timeout_s:g} s"
-        if stuck_step:
-            reason += f" in step {stuck_step!r}, which is not started again; give the step a timeout_s or retries"
+        if unrepeatable_step:
+            reason += (
+                f" in step {unrepeatable_step!r}, which is not started again; give the step a timeout_s or retries"
+            )
         outcome = task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
-        self._stop_with(AttemptResult(outcome=outcome, error=reason, is_final=bool(stuck_step)))
+        self._stop_with(AttemptResult(outcome=outcome, error=reason, is_final=bool(unrepeatable_step)))

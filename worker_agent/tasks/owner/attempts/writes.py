@@ -170,6 +170,7 @@ class Writes:
             if entry.kind != "output":
                 has_retraction = True
                 index = task.outputs + len(attempt.unsaved.outputs)
+                # Readers get no output from here on until the retraction is durable.
                 attempt.hidden_from = min(attempt.hidden_from, index)
                 journal.put_retraction(attempt.home, attempt.row, entry, index=index)
         self._followers.notify_output(attempt.home, task.id)

@@ -1,6 +1,7 @@
 """Put a task that is not running where its state belongs. Pure.
 
-Every change of such a task's state ends in `place`, which stores the row and chooses one of three places:
+Except when a turn takes it as a message, every change of such a task's state ends in `place`, which stores the row and
+chooses one of three places:
 
 - A finished task goes to `on_finished`.
 - A task that is due is in memory. `release` gives it to the dispatcher once nothing holds it back.
@@ -119,7 +120,7 @@ class Placement:
             entry.pool = task.pool
         entry.due_ms = task.due_unix_ms
         entry.expires_ms = task.expires_unix_ms
-        entry.is_suspended = task.HasField("wait")
+        entry.has_wait = task.HasField("wait")
         if task.attempts:
             entry.resident = task.awaited_resident
             self._dispatcher.pool(entry.pool).track(entry, task)
@@ -127,7 +128,7 @@ class Placement:
 
     def _take_place(self, entry: LiveTask, row: TaskRow) -> None:
         """Give a task a place behind its user's other tasks, unless it has one. A serial task joins its line."""
-        if entry.is_suspended and not entry.line:  # It gets a new place when it wakes.
+        if entry.has_wait and not entry.line:  # It gets a new place when it wakes.
             row.place = 0
             row.line = ""
         elif not row.place or (row.task.serial and not entry.line):
@@ -146,7 +147,7 @@ class Placement:
     def queue(self, entry: LiveTask) -> None:
         """Release a stored task if it is due, or let it wait for its time."""
         self._timers.unarmed.append(entry)
-        if entry.is_suspended:  # Even if it is due: its row must change too, and only `place` ends a wait.
+        if entry.has_wait:  # Even if it is due: its row must change too, and only `place` ends a wait.
             self.move(entry, Phase.SUSPENDED)
         elif entry.due_ms <= self._clock.wall_ms():
             self.release(entry)
@@ -186,7 +187,7 @@ class Placement:
 
     def resume(self, entry: LiveTask, version: str = "") -> None:
         """Try a paused task again now, on an instance with this version of the app if there is one."""
-        if entry.is_suspended:
+        if entry.has_wait:
             entry.due_ms = self._clock.wall_ms()
             entry.version = version
             self._timers.unarmed.append(entry)

@@ -67,7 +67,7 @@ class Reasons:
             lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable()
             if not lacks_instance:
                 return f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}"
-        if task.pauses and entry.is_suspended:
+        if task.pauses and entry.has_wait:
             return f"it is paused until the app's code can replay it{CAUSE}{cause_of(task)}"
         return ""
 

@@ -27,14 +27,14 @@ STORE_S = 0.75
 class LiveTask(QueueEntry):
     """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
 
-    __slots__ = ("attempt", "draft", "home", "is_suspended", "line", "resident")
+    __slots__ = ("attempt", "draft", "has_wait", "home", "line", "resident")
 
     def __init__(self, task: Task, home: Home, source: Source) -> None:
         super().__init__(task, source)
         self.home = home
         self.line: Line | None = None
         self.attempt: OwnerAttempt | None = None
-        self.is_suspended = task.HasField("wait")
+        self.has_wait = task.HasField("wait")
         self.resident = task.awaited_resident
         """The name of the resident that the task needs, if its last attempt said so."""
         self.draft: Draft | None = None
