@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+import json
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -18,10 +18,10 @@ from tests.unit.coordinator.features.monitoring.test_monitor import WORK
 from tests.unit.coordinator.features.monitoring.test_symptoms import Pool
 from worker_agent.runtime import metrics
 from worker_agent.runtime.llm import health
-from worker_agent.runtime.llm.endpoint import EndpointCall, _stream
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
-from worker_agent.runtime.llm.reading import PartialReply
+from worker_agent.runtime.llm.providers import KeyOwner
+from worker_agent.runtime.llm.receiver import Receiver
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 
@@ -147,16 +147,13 @@ def test_streams_that_stall_after_their_first_token(pool: ModelPool, has_history
 
 
 @pytest.mark.parametrize(("content", "unanswered"), [("", 1), ("word", 0)])
-async def test_empty_pieces_are_no_answer(pool: ModelPool, content: str, unanswered: int) -> None:
-    async def chunks(_: object) -> AsyncIterator[object]:
-        for _ in range(8):
-            yield {"choices": [{"delta": {"content": content}}]}
-            pool.pass_time(5)
-        yield {"choices": [{"finish_reason": "stop"}]}
-
-    client = MagicMock(post=AsyncMock(return_value=MagicMock(__aiter__=chunks)))
-    call = EndpointCall("chat/completions", {}, PartialReply(describe("chat/completions", "", {}, 1)))
-    await _stream(client, call, AsyncMock(), pool.call())
+def test_empty_pieces_are_no_answer(pool: ModelPool, content: str, unanswered: int) -> None:
+    receiver = Receiver(describe("chat/completions", "", {}, 1), KeyOwner(frozenset()))
+    receiver.begin("text/event-stream")
+    receiver.on_content = pool.call().on_reply
+    for _ in range(8):
+        receiver.feed(f"data: {json.dumps({'choices': [{'delta': {'content': content}}]})}\n\n".encode())
+        pool.pass_time(5)
     pool.leader.check(WORK, gpt_calls_unanswered=unanswered)
     assert bool(pool.leader.monitor.values(WORK)["gpt_replies_per_min"]) == bool(content)
 
