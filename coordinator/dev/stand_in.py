@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from coordinator.common.config.environment import REPLACED_URL_VARIABLE
 from coordinator.dev.errors import LocalError
 
-_API_KEY = "stand-in"
+_API_KEY = "sk-stand-in-key"
 _OPENAI_URL = "https://api.openai.com/v1"
 
 

@@ -314,7 +314,7 @@ class Context(_TaskInfo):
             result_type = ResultType.of(function)
             result = await self._replay.step(identity, call, result_type, may_change_files=True, events=events)
         if open_calls:
-            open_calls.close(result)
+            open_calls.note_results(result)
         return result
 
     async def take_pending(self, name: str = "") -> list[PendingMessage]:

@@ -113,26 +113,26 @@ class OpenToolCalls:
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
-        self.ids: set[str] = set()
+        self._ids: set[str] = set()
 
     def add(self, call_ids: Iterable[str]) -> None:
         """Note the calls of a reply."""
-        self.ids.update(call_ids)
+        self._ids.update(call_ids)
 
     def events_for(self, value: object) -> list[JournalEntry]:
         """Return the events to store with a step's result."""
         return [result_entry(call_id, content) for call_id, content in self._results_in(value).items()]
 
-    def close(self, value: object) -> None:
+    def note_results(self, value: object) -> None:
         """Note that a step has returned a result, whether it ran or was replayed."""
-        self.ids -= self._results_in(value).keys()
+        self._ids -= self._results_in(value).keys()
 
     async def store_results(self, messages: Sequence[object]) -> None:
         """Store the results that a conversation has for the open calls."""
         results = self._results_in(messages)
         if results:
             entries = self.events_for(messages)
-            self.close(messages)
+            self.note_results(messages)
             await write_entries(self._replay, "show tool results", list(results), entries)
 
     def _results_in(self, value: object) -> dict[str, object]:
@@ -140,7 +140,7 @@ class OpenToolCalls:
         results: dict[str, object] = {}
         for message in value if isinstance(value, list) else [value]:
             match message:
-                case {"role": "tool", "tool_call_id": str(call_id), "content": content} if call_id in self.ids:
+                case {"role": "tool", "tool_call_id": str(call_id), "content": content} if call_id in self._ids:
                     results[call_id] = content
         return results
 

@@ -29,7 +29,6 @@ _FAULT = re.compile(
     r"|sent an (?:invalid response|error in its reply)|failed(?:: Request timed out)?"
     r"|ended its stream before the reply was complete"
     r"|is unreachable: [\w .,:'-]{1,200}; check [\w .,']{1,100})"
-    r"|the model's stream ended early"
 )
 _NO_CREDIT_400 = re.compile("'code': 'billing_hard_limit_reached'|'message': 'Your credit balance is too low")
 """With the field's name, because a 400 may quote the request."""
@@ -81,7 +80,7 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
         return _unanswered(reason, delay_s)
     message = f"the model endpoint at {host} returned HTTP {status}"
     if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
-        message += "; check the API key in OPENAI_API_KEY or llm.api_key_file"
+        message += "; check the API key for this provider"
     else:
         message += f": {detail}" + ("; check the base URL and the model's name" if status == 404 else "")
     # OpenAI also uses 429 for a request that no wait lets in.

@@ -63,6 +63,19 @@ class Reply:
         return message
 
 
+def is_json_result(message: Message) -> bool:
+    """Return whether a message has a tool's result as JSON data, and not as a text or a list of texts and files."""
+    content = message.get("content")
+    if message["role"] != "tool" or isinstance(content, str | None):
+        return False
+    return not (isinstance(content, list) and content and all(map(_is_part, content)))
+
+
+def _is_part(value: object) -> bool:
+    kinds = ("text", "image_url", "file", "input_audio")
+    return isinstance(value, dict) and value.get("type") in kinds and value["type"] in value
+
+
 def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
     """Estimate the tokens of a text, messages or tool definitions. The default errs on the high side for prose.
 

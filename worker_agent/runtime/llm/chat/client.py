@@ -146,7 +146,7 @@ class ChatClient:
             raise await _explain(error, call, name) from None
         finally:
             _current_call.reset(token)
-            await _settle(call)
+            await _close_response(call)
         assert call.exchange is not None
         failure = await call.exchange.settlement()
         if isinstance(failure, Exception):  # The library overlooks some errors in a stream.
@@ -192,7 +192,7 @@ async def _send(
     return response
 
 
-async def _settle(call: _Call) -> None:
+async def _close_response(call: _Call) -> None:
     """End a stream that the library has left open, which charges it."""
     if call.response is not None:
         await call.response.aclose()
@@ -206,7 +206,7 @@ async def _explain(error: Exception, call: _Call, name: ModelName) -> BaseExcept
         return error
     if call.exchange is None:
         return InvalidRequest(f"cannot send this request to {name.name}: {error}")
-    await _settle(call)
+    await _close_response(call)
     failure = await call.exchange.settlement()
     if isinstance(failure, Exception):
         return failure

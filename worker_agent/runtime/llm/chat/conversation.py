@@ -36,7 +36,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from worker_agent.runtime.llm.accounts import Api
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
-from worker_agent.runtime.llm.messages import Message, Reply
+from worker_agent.runtime.llm.messages import Message, Reply, is_json_result
 
 EMPTY = "(empty)"
 """Stands for a message or a result without text, which Anthropic refuses."""
@@ -245,19 +245,11 @@ def _content(message: Message, api: Api) -> list[UserContent]:
         items = []
     elif isinstance(content, str):
         items = [content]
-    elif message["role"] == "tool" and not _is_list_of_parts(content):
+    elif is_json_result(message):
         items = [json.dumps(content, ensure_ascii=False)]
     else:
         items = [_item(part, api) for part in content]
     return [each for each in items if not isinstance(each, str) or each.strip()]
-
-
-def _is_list_of_parts(content: object) -> bool:
-    """Tell a tool's texts and files from its JSON data."""
-    kinds = ("text", "image_url", "file", "input_audio")
-    if not isinstance(content, list) or not content:
-        return False
-    return all(isinstance(each, dict) and each.get("type") in kinds and each["type"] in each for each in content)
 
 
 def _item(part: Mapping[str, Any], api: Api) -> UserContent:

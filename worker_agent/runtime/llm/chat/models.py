@@ -18,13 +18,13 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.runtime.llm.accounts import Account, Api, ModelName
 from worker_agent.runtime.llm.chat.conversation import Conversation
-from worker_agent.runtime.llm.chat.request import ChatRequest
+from worker_agent.runtime.llm.chat.request import NO_THINKING, PROVIDERS_EFFORT, ChatRequest
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS, THINKING_TOKENS
 
 if TYPE_CHECKING:
     from openai import AsyncOpenAI
 
-_SAMPLING = frozenset({"temperature", "top_p", "logprobs", "top_logprobs"})
+_SAMPLING = frozenset({"temperature", "top_p"})
 """OpenAI's models accept these only without thinking."""
 
 
@@ -123,11 +123,16 @@ def request_settings(
 ) -> ModelSettings:
     """Return the settings of a request. Raises InvalidRequest."""
     effort = _effort(request, name=name, profile=profile, defaults=defaults)
-    thinks = effort != "none" and bool(effort or profile.get("thinking_enabled_by_default"))
+    if name.api is not Api.CHAT_COMPLETIONS and not profile.get("supports_thinking"):
+        effort = PROVIDERS_EFFORT  # Such a model would also refuse the higher limit for thinking.
+    if effort == PROVIDERS_EFFORT:
+        thinks = bool(profile.get("thinking_enabled_by_default"))
+    else:
+        thinks = effort != NO_THINKING
     default_tokens = defaults.reply_tokens_max or (THINKING_TOKENS if thinks else PLAIN_TOKENS)
     settings: dict[str, Any] = {"max_tokens": request.reply_tokens_max or default_tokens, "cache": True}
     if effort:
-        settings["thinking"] = False if effort == "none" else effort
+        settings["thinking"] = False if effort == NO_THINKING else effort
 
     match name.api:
         case Api.RESPONSES:
@@ -150,21 +155,23 @@ def request_settings(
 
 
 def _effort(request: ChatRequest, *, name: ModelName, profile: ModelProfile, defaults: LlmSettings) -> str:
-    """Return how hard the model is to think, or "" to leave that to the provider."""
+    """Return how hard the model is to think."""
     if request.effort is not None:
         return request.effort
     if defaults.effort != "auto":
-        return defaults.effort if request.model == defaults.model else ""
-    if not profile.get("openai_supports_reasoning"):
-        return ""
+        return defaults.effort if request.model == defaults.model else PROVIDERS_EFFORT
 
-    has_sampling = not _SAMPLING.isdisjoint([*request.settings, *request.extra_body])
-    has_room = (request.reply_tokens_max or PLAIN_TOKENS) >= PLAIN_TOKENS
-    # OpenAI's current models take tools on Chat Completions only while they do not think.
-    has_chat_tools = name.api is Api.CHAT_COMPLETIONS and bool(request.tools)
-    if has_room and not has_sampling and not has_chat_tools:
-        return "high"
-    return "none" if profile.get("thinking_enabled_by_default") else ""
+    # Thinking would use up a short limit, and leave no answer.
+    may_think = (request.reply_tokens_max or PLAIN_TOKENS) >= PLAIN_TOKENS
+    is_openai_reasoner = profile.get("openai_supports_reasoning")
+    if is_openai_reasoner:
+        has_sampling = not _SAMPLING.isdisjoint(request.settings)
+        # OpenAI's current models take tools on Chat Completions only while they do not think.
+        has_chat_tools = name.api is Api.CHAT_COMPLETIONS and bool(request.tools)
+        may_think = may_think and not has_sampling and not has_chat_tools
+    if may_think:
+        return "high" if is_openai_reasoner else PROVIDERS_EFFORT
+    return NO_THINKING if profile.get("thinking_enabled_by_default") else PROVIDERS_EFFORT
 
 
 def _anthropic_thinking(profile: ModelProfile, conversation: Conversation, *, thinks: bool) -> dict[str, Any]:

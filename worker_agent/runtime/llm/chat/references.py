@@ -10,6 +10,7 @@ import logging
 from typing import Any
 
 from worker_agent.errors import UserFacingError
+from worker_agent.runtime.llm.messages import is_json_result
 from worker_agent.runtime.llm.proxy.openai_rules import find_reference
 
 LEFT_OUT = "[A linked file is left out here.]"
@@ -40,7 +41,9 @@ def without_references(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 def _parts(message: dict[str, Any]) -> list[dict[str, Any]]:
     content = message.get("content")
-    return [part for part in content if isinstance(part, dict)] if isinstance(content, list) else []
+    if not isinstance(content, list) or is_json_result(message):  # JSON is sent as text, so nobody fetches its URLs.
+        return []
+    return [part for part in content if isinstance(part, dict)]
 
 
 def _with_notes(message: dict[str, Any]) -> dict[str, Any]:

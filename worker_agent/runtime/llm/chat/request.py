@@ -12,11 +12,15 @@ from typing import Any
 from pydantic import BaseModel
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.runtime.llm.formats import LIMIT_NAMES
 from worker_agent.runtime.llm.messages import Message
 from worker_agent.runtime.values.payloads import encode
 
 ROLES = ("system", "developer", "user", "assistant", "tool")
-EFFORTS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
+NO_THINKING = "none"
+PROVIDERS_EFFORT = ""
+"""No effort is sent, so the provider chooses."""
+EFFORTS = (NO_THINKING, "minimal", "low", "medium", "high", "xhigh", "max")
 _PORTABLE_SETTINGS = (
     "temperature",
     "top_p",
@@ -29,14 +33,15 @@ _PORTABLE_SETTINGS = (
     "service_tier",
 )
 """Fields of Chat Completions that Pydantic AI knows by the same names, and leaves out where a model has no such one."""
-_CONNECTION_OPTIONS = {
+_UNSUPPORTED_OPTIONS = {
     "timeout": "set llm.timeout_s",
     "api_key": "set the provider's key on the worker, such as OPENAI_API_KEY",
     "base_url": "set llm.base_url",
     "extra_headers": "add them in a proxy at llm.base_url",
     "extra_query": "add it in a proxy at llm.base_url",
+    "logprobs": "a Reply cannot hold them, so use the provider's own client",
 }
-"""Options of the openai package, with their alternatives. As request fields, most servers would ignore them."""
+"""Options of the openai package, with their alternatives. As request fields, they would silently do nothing."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +84,7 @@ class ChatRequest:
     json_format: JsonFormat | None
     reply_tokens_max: int | None
     effort: str | None
-    """One of EFFORTS, or "" to leave it to the provider, or None to leave it to `llm.effort`."""
+    """One of EFFORTS, or PROVIDERS_EFFORT. None if the call leaves it to `llm.effort`."""
     settings: dict[str, Any]
     """Items of Pydantic AI's `ModelSettings`."""
     extra_body: dict[str, Any]
@@ -136,7 +141,7 @@ def plain_fields(arguments: Mapping[str, Any]) -> dict[str, Any]:
         InvalidRequest: A value is not JSON, or an argument is one that `ctx.llm` cannot honour.
     """
     fields = dict(arguments)
-    for name, advice in _CONNECTION_OPTIONS.items():
+    for name, advice in _UNSUPPORTED_OPTIONS.items():
         if name in fields:
             raise InvalidRequest(f"ctx.llm does not take {name}; {advice}")
 
@@ -145,10 +150,11 @@ def plain_fields(arguments: Mapping[str, Any]) -> dict[str, Any]:
         raise InvalidRequest("invalid extra_body; pass a dict that has neither stream nor another argument's name")
     fields.update(extra_body)
 
+    fields.pop("stream_options", None)  # A stream always has its usage.
     reply_count = fields.pop("n", 1)
     if reply_count != 1:
         raise InvalidRequest(f"n={reply_count!r} is not supported; make one call for each reply")
-    for name in ("max_tokens", "max_completion_tokens", "max_output_tokens"):
+    for name in LIMIT_NAMES:
         if name in fields:
             check_count(name, fields[name])
             fields["max_tokens"] = fields.pop(name)
@@ -160,7 +166,8 @@ def response_format_of(reply_class: type) -> dict[str, Any]:
     if not issubclass(reply_class, BaseModel):
         raise InvalidRequest(f"response_format is {reply_class.__name__}; pass a subclass of pydantic.BaseModel")
     name = re.sub(r"[^\w-]", "_", reply_class.__name__, flags=re.ASCII)[:64]
-    return {"type": "json_schema", "json_schema": {"name": name, "schema": reply_class.model_json_schema()}}
+    details = {"name": name, "schema": reply_class.model_json_schema(), "strict": True}
+    return {"type": "json_schema", "json_schema": details}
 
 
 def _model(model: object) -> str:
@@ -172,7 +179,7 @@ def _model(model: object) -> str:
 def _effort(effort: object) -> str:
     if effort is not None and effort not in EFFORTS:
         raise InvalidRequest(f"reasoning_effort is {effort!r:.40}; use {', '.join(EFFORTS)} or None")
-    return str(effort or "")
+    return PROVIDERS_EFFORT if effort is None else str(effort)
 
 
 def _tools(definitions: object) -> list[Tool]:
@@ -214,6 +221,7 @@ def _json_format(response_format: Any) -> JsonFormat | None:
 def _take_settings(fields: dict[str, Any]) -> dict[str, Any]:
     """Remove the fields that Pydantic AI translates for each provider, and return them as its settings."""
     settings = {name: fields.pop(name, None) for name in _PORTABLE_SETTINGS}
+    settings["openai_text_verbosity"] = fields.pop("verbosity", None)
     stop = fields.pop("stop", None)
     settings["stop_sequences"] = [stop] if isinstance(stop, str) else stop
     settings["tool_choice"] = _tool_choice(fields.pop("tool_choice", None))

@@ -190,6 +190,7 @@ async def test_structured_output_with_defaults_and_nested_classes(model: StandIn
 
     assert await run(ask) == "Storgata"
     assert model.requests[0].schema is not None
+    assert '"strict": false' not in json.dumps(model.requests[0].body)
     assert (await chat("hi", model=name, response_format={"type": "json_object"})).text == '{"a": 1}'
 
 
@@ -204,6 +205,7 @@ async def test_structured_output_with_defaults_and_nested_classes(model: StandIn
         {"tools": TOOLS, "parallel_tool_calls": False},
         {"tools": TOOLS, "tool_choice": "none"},
         {"tools": []},
+        {"verbosity": "low", "stream_options": {"include_usage": True}},
     ],
     ids=str,
 )
@@ -374,6 +376,18 @@ async def test_a_reference_never_reaches_the_provider(model: StandInModel, part:
             await chat(messages)
     await chat([message, HI])  # The conversation can go on.
     assert (len(model.requests), texts(model, "file")) == (1, [])
+
+
+async def test_a_tools_json_may_have_urls(model: StandInModel) -> None:
+    await chat([HI, calling("a"), result("a", [{"title": "Oslo", "url": "https://example.com"}])], tools=TOOLS)
+    assert "https://example.com" in texts(model, "tool_result")[0]
+
+
+async def test_the_limit_and_the_thinking_fit_each_other(model: StandInModel) -> None:
+    await chat("hi", model="openai:gpt-4o", reasoning_effort="low")
+    assert model.requests[-1].output_tokens_max == 4_096
+    await chat("hi", model=CLAUDE, max_tokens=50)
+    assert model.requests[-1].body["output_config"]["effort"] == "low"
 
 
 async def test_a_call_can_allow_references(model: StandInModel) -> None:

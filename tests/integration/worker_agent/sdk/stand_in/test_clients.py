@@ -178,4 +178,4 @@ async def test_a_bare_name_keeps_its_api_and_the_configured_key_is_not_used(
     config = ClusterConfig(llm=LlmSettings(base_url=base_url, api_key="real"))
     async with AppTester(app, config, model=model) as tester:
         assert await tester.run(ask, user="ann") == "Hello"
-    assert [(request.api, request.api_key) for request in model.requests] == [(api, "stand-in")]
+    assert [(request.api, request.api_key) for request in model.requests] == [(api, "sk-stand-in-key")]
