@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from itertools import dropwhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from pydantic import JsonValue, TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -21,9 +21,12 @@ from worker_agent.errors import NonDeterministic, OutcomeUnknown, PermanentError
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
 from worker_agent.integrations.common.approvals import approved_by as approved_by
-from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
+from worker_agent.integrations.common.carried import CarriedObject
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Conversation, Format, Json, MessageLog, TurnLog
+from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED, ToolCallTracker
+from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter, ToolCall
@@ -55,6 +58,7 @@ with requires_extra("pydantic-ai", "the Pydantic AI integration"):
     from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
 Deps = TypeVar("Deps")
+T = TypeVar("T")
 
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
 _REMEDY = "durable=False, sequential=True"
@@ -70,6 +74,8 @@ _transcript: ContextVar[_Reply | None] = ContextVar("transcript", default=None)
 class _RunTurn(NamedTuple):
     run_id: str | None
     turn: TurnLog
+    window: ThreadWindow[Json] | None
+    """Set if the run continues a thread's history."""
 
 
 @dataclass
@@ -162,6 +168,8 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     async def before_node_run(self, ctx: RunContext[Deps], *, node: Any) -> Any:
         if isinstance(node, CallToolsNode) and node.model_response.tool_calls:
             await _save_so_far(ctx)
+        if isinstance(node, ModelRequestNode) and not ctx.run_step:
+            await _restore_system_prompt(ctx)
         transcript = _transcript.get()
         if transcript and isinstance(node, CallToolsNode):
             await _show_response(transcript, ctx, node.model_response)
@@ -195,7 +203,12 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         transcript = _transcript.get()
         is_speaking = transcript and transcript.is_speaking and transcript.adapter.step_name
         can_stream = getattr(model, "stream_function", True)  # A FunctionModel may have none.
-        return _Streaming(model) if is_speaking and can_stream else None
+        wrapper: Model | None = _Streaming(model) if is_speaking and can_stream else None
+        innermost = _turn.get()
+        # A delegate inherits the turn, but has no transcript.
+        if transcript and transcript.adapter.step_name and innermost and innermost.window:
+            return _Correcting(wrapper or model, innermost.window)
+        return wrapper
 
     async def prepare_tools(self, ctx: RunContext[Deps], tool_defs: list[Any]) -> list[Any]:
         if self.in_durable_context and tool_defs and not any(each.durable is False for each in tool_defs):
@@ -264,9 +277,24 @@ async def _show_response(transcript: _Reply, run: RunContext[Any], response: par
         await transcript.add_message(calls)
 
 
+async def _restore_system_prompt(run: RunContext[Any]) -> None:
+    """Put the system prompt before a thread's history. Pydantic AI keeps it in the first turn, which may be gone."""
+    innermost = _turn.get()
+    if not (innermost and innermost.window and innermost.run_id == run.run_id and run.agent and run.messages):
+        return
+    first = run.messages[0]
+    if any(isinstance(part, parts.SystemPromptPart) for part in first.parts):
+        return
+    system = await run.agent.system_prompt_parts(
+        deps=run.deps, model=cast(Model, run.model), message_history=run.messages, prompt=run.prompt, usage=run.usage
+    )
+    if system and isinstance(first, parts.ModelRequest):
+        run.messages[0] = replace(first, parts=[*system, *first.parts])
+
+
 async def _add_thread_input(transcript: _Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
     """Put what the agent has said unprompted before the run's first request, and fetch the attachments."""
-    said, transcript.files = await transcript.adapter.thread_input()
+    said, transcript.files = await transcript.adapter.thread_input(takes_documents=True)
     if not said or not _turn_of(run):
         return
     *system, prompt = request.parts
@@ -337,6 +365,60 @@ class _Streaming(WrapperModel):
         return stream.get()
 
 
+class _Correcting(WrapperModel):
+    """Corrects a thread's prompt that the provider refuses, and sends it again."""
+
+    def __init__(self, wrapped: Model, window: ThreadWindow[Json]) -> None:
+        super().__init__(wrapped)
+        self._window = window
+
+    async def request(self, messages: list[parts.ModelMessage], *args: Any, **kwargs: Any) -> parts.ModelResponse:
+        return await self._send(lambda sent: self.wrapped.request(sent, *args, **kwargs), messages)
+
+    @asynccontextmanager
+    async def request_stream(
+        self, messages: list[parts.ModelMessage], *args: Any, **kwargs: Any
+    ) -> AsyncGenerator[Any]:
+        async with AsyncExitStack() as stack:
+
+            def open_stream(sent: list[parts.ModelMessage]) -> Awaitable[Any]:
+                return stack.enter_async_context(self.wrapped.request_stream(sent, *args, **kwargs))
+
+            yield await self._send(open_stream, messages)
+
+    async def _send(
+        self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
+    ) -> T:
+        while True:
+            try:
+                return await call(messages)
+            except Exception as error:
+                corrected = await self._window.after_refusal(_split_requests(_dump(messages)), error)
+                if not corrected:
+                    raise
+                messages = parts.ModelMessagesTypeAdapter.validate_python(_join_requests(corrected))
+
+
+def _split_requests(messages: list[Json]) -> list[Json]:
+    """Give each part of a request a message of its own. Pydantic AI joins requests, also those of different turns."""
+    split: list[Json] = []
+    for message in messages:
+        is_request = message["kind"] == "request"
+        split += [message | {"parts": [part]} for part in message["parts"]] if is_request else [message]
+    return split
+
+
+def _join_requests(messages: list[Json]) -> list[Json]:
+    """Reverse `_split_requests`."""
+    joined: list[Json] = []
+    for message in messages:
+        if joined and joined[-1]["kind"] == message["kind"] == "request":
+            joined[-1] = message | {"parts": [*joined[-1]["parts"], *message["parts"]]}
+        else:
+            joined.append(message)
+    return joined
+
+
 def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) -> Tool[Any]:
     """Return the tool `shell`, which runs the model's commands in the sandbox on the user's workspace.
 
@@ -348,18 +430,27 @@ def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) 
 
 
 class History(AbstractCapability[Any]):
-    """A conversation in the user's state, under `key`. As a capability of a run, it stores the turn as it happens.
+    """A conversation in the user's state. As a capability of a run, it stores the turn as it happens.
 
-    history = History(ctx)
-    await agent.run(message, message_history=await history.load(), capabilities=[history])
+        history = History(ctx)
+        await agent.run(message, message_history=await history.load(), capabilities=[history])
+
+    Args:
+        ctx: The handler's context.
+        key: The state key.
+        resume: Start a run with the changes that earlier runs made to `deps`.
     """
 
-    def __init__(self, ctx: Context, key: str = "history") -> None:
-        self._log = MessageLog(ctx, key, Format("tool_call_id", "content", _answer_calls))
+    def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
+        self._log = MessageLog(ctx, key, Format("tool_call_id", "content", _answer_calls, _DIALECT))
+        self._resume = resume
+        self._loaded: Conversation | None = None
+        """What `load` has read, until a run begins."""
 
     async def load(self) -> list[parts.ModelMessage]:
-        """Return all messages, to pass as `message_history`."""
-        return parts.ModelMessagesTypeAdapter.validate_python((await self._log.read()).messages)
+        """Return the messages, to pass as `message_history`. In a thread, a summary stands for the oldest ones."""
+        self._loaded = await self._log.read()
+        return parts.ModelMessagesTypeAdapter.validate_python(self._loaded.messages)
 
     async def add(self, messages: Sequence[parts.ModelMessage]) -> None:
         """Add messages that do not come from a run with this capability.
@@ -371,14 +462,20 @@ class History(AbstractCapability[Any]):
 
     async def clear(self) -> None:
         """Delete the conversation."""
+        self._loaded = None
         await self._log.clear()
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
         """See `AbstractCapability.wrap_run`."""
         if not Durability.from_run_context(ctx):
             raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
-        turn = TurnLog(self._log, _stable_digest(ctx.prompt))
-        with steps.setting(_turn, _RunTurn(ctx.run_id, turn)):
+        loaded = self._loaded
+        self._loaded = None
+        turn = TurnLog(self._log, _stable_digest(ctx.prompt), base=loaded.state if loaded else None)
+        if self._resume and ctx.deps is not None:
+            turn.base = (loaded or await self._log.read()).state
+            turn.state = CarriedObject(ctx.deps, turn.base).changes
+        with steps.setting(_turn, _RunTurn(ctx.run_id, turn, loaded.window if loaded else None)):
             result = await handler()
         await turn.save(_dump(result.new_messages()), is_end=True)
         return result
@@ -410,6 +507,8 @@ def _results(messages: Sequence[parts.ModelMessage]) -> Json:
 def _user_content(part: Json) -> parts.UserContent:
     if part["type"] == "text":
         return str(part["text"])
+    if part["type"] == "file":
+        return parts.BinaryContent.from_data_uri(part["file"]["file_data"])
     url = part["image_url"]["url"]
     return parts.BinaryContent.from_data_uri(url) if url.startswith("data:") else parts.ImageUrl(url)
 
@@ -433,6 +532,32 @@ def _answer_calls(messages: list[Json], results: Json) -> list[Json]:
         for key, call in calls.items()
     ]
     return [{"kind": "request", "parts": answers}] if answers else []
+
+
+def _role(message: Json) -> Role:
+    if message["kind"] == "response":
+        return "assistant"
+    kinds = {part["part_kind"] for part in message["parts"]}
+    if kinds & {"tool-return", "retry-prompt"}:
+        return "tool"
+    return "user" if "user-prompt" in kinds else "system"
+
+
+def _edit_content(message: Json, edit: Callable[[Any], Any]) -> Json:
+    def edited(part: Json) -> Json:
+        # The result of a tool with a `tool_kind` has a fixed shape.
+        is_free = part["part_kind"] in ("user-prompt", "tool-return") and not part.get("tool_kind")
+        return part | {"content": edit(part["content"])} if is_free else part
+
+    return message | {"parts": [*map(edited, message["parts"])]}
+
+
+_DIALECT = Dialect[Json](
+    user_message=lambda text: {"kind": "request", "parts": [{"part_kind": "user-prompt", "content": text}]},
+    role=_role,
+    contents=lambda message: [part.get("content") or part.get("args") for part in message["parts"]],
+    edit_content=_edit_content,
+)
 
 
 def _options(tool: Any) -> Json:

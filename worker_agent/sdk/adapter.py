@@ -17,6 +17,7 @@ from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory
+from worker_agent.runtime.llm.documents import PdfTexts
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
 from worker_agent.runtime.replay.scopes import acts_for_handler
@@ -281,6 +282,29 @@ class Adapter:
             events: The events.
         """
         await write_entries(self._replay, name, place, events if self.ctx.thread else ())
+
+    @property
+    def turn_position(self) -> int:
+        """The position of the task's message in its thread, which names its turn. It is 0 outside a thread."""
+        return self.ctx.thread._invocation.thread_position if self.ctx.thread else 0
+
+    async def pdf_text(self, pdf: bytes) -> str:
+        """Return the text of a PDF, for a model that takes no documents. Call it in a step.
+
+        Args:
+            pdf: The file's content.
+        """
+        return await self.ctx.threads._meter.resources.get(PdfTexts).text_of(pdf)
+
+    async def log_page(self, key: str, *, before: int | None, limit: int) -> LogPage[Any]:
+        """Return the last entries of a log before a position. Like `ctx.state.entries`, it journals no copy of them.
+
+        Args:
+            key: The state key.
+            before: The `start` of the previous page, or None for the log's end.
+            limit: The most entries to return. Fewer mean that the log has no earlier ones.
+        """
+        return await self.ctx.state._page_before(key, before, limit)
 
     async def refuse_interruptions(self) -> None:
         """Make a message with `on_busy="interrupt"` wait until the turn ends or waits."""

@@ -243,6 +243,18 @@ class State:
             if keep is not None:
                 change.keep = keep if change.keep is None else min(change.keep, keep)
 
+    async def _page_before(self, key: str, before: int | None, limit: int) -> LogPage[Any]:
+        """See `Adapter.log_page`."""
+        self._check(key)
+        async with self._locks[key]:
+            change = self._replay.changes.logs.get(key, LogChange())
+            if before is None:
+                # Reading from a position, a replay finds the same entries although the log has grown.
+                before = (await self._read_with(change, key, None, 0))[0].end
+            start = max(0, before - limit)
+            page, _ = await self._read_with(change, key, start, before - start, is_copied=False)
+        return LogPage(page.values[: max(0, before - page.start)], page.start)  # A trimmed log starts later.
+
     async def _read_log(self, key: str, start: int | None, count: int) -> tuple[LogPage[Any], int]:
         """Return `count` entries from `start` on, or else the last ones, and the length of the log."""
         self._check(key)

@@ -6,13 +6,16 @@ their turn, and the conversation is ordered by the start of its turns. An entry 
     {"turn": id, "at": n, "add": [messages], "is_end": bool}    replaces the turn's messages from position n on
     {"turn": id, "results": {call id: content}}                 the results of the tool calls in its last messages
     {"pop": 1}, {"clear": 1}
-    {"piece": text, "of": name}, and then {"large": name}       the JSON of a large entry
+    {"piece": text, "of": name}, then {"large": name, "pieces": n}    the JSON of a large entry
 
 A turn's first entry also has "run": its task, and its number among the task's turns. A task that starts again before
 the model has answered, perhaps with another prompt, replaces that turn.
 
 A tool's result is stored once: the message that later holds it leaves its content out. An entry of a turn may also
 have "state", a dictionary of values that later turns start from.
+
+In a thread, the first entry also has the turn's "position", and as "base" the whole state at its start. So a turn reads
+only the end of the log, back to the oldest turn that the thread's history has (window.py).
 """
 
 from __future__ import annotations
@@ -29,12 +32,16 @@ from coordinator.common.model.logs import POSITION_MAX
 from coordinator.features.threads.history import FAILED_CHARS_MAX
 from coordinator.features.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
+from worker_agent.integrations.common.messages import Dialect
+from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends
 from worker_agent.sdk.context import Context
 
 PIECE_CHARS_MAX = 256 << 10
 """Escaping can double a piece, and an entry holds 1 MiB."""
+PAGE_ENTRIES = 100
+"""How far a turn of a thread reads back at a time. A turn without tools has two entries."""
 _ATTACHED_FILE = "[Attached file "
 """How `Thread.content_part` begins an attachment that it gives as text."""
 
@@ -51,6 +58,7 @@ class Format(NamedTuple):
     content_field: str
     answer: Callable[[list[Json], Json], list[Json]]
     """Returns the messages that answer the open calls of a conversation, given the known results by call id."""
+    dialect: Dialect[Json]
 
     def edit_results(self, message: Json, edit: Callable[[Json, str], Json]) -> Json:
         """Return a message in which `edit` has replaced each part that has a call id."""
@@ -83,6 +91,35 @@ class Conversation(NamedTuple):
     messages: list[Any]
     """Oldest first. The open tool calls of unfinished turns are given results."""
     state: Json
+    window: ThreadWindow[Json] | None
+    """Set if the log belongs to the task's thread."""
+
+
+@dataclass
+class _Block:
+    """The messages of one turn, as a model can read them."""
+
+    position: int
+    messages: list[Json]
+
+
+def _whole_entries(stored: list[Any], key: str) -> list[Json]:
+    """Return some consecutive entries of a log, with the large ones put together."""
+    entries: list[Json] = []
+    pieces = defaultdict[str, list[str]](list)
+    for entry in stored:
+        match entry:
+            case {"turn": str()} | {"pop": 1} | {"clear": 1}:
+                entries.append(entry)
+            case {"piece": str(text), "of": str(name)}:
+                pieces[name].append(text)
+            case {"large": str(name), "pieces": int(count)}:
+                texts = pieces.pop(name, [])
+                if len(texts) == count:  # Otherwise it begins before these entries.
+                    entries.append(json.loads("".join(texts)))
+            case _:
+                raise PermanentError(f"state key {key!r} holds other data than messages; use another key")
+    return entries
 
 
 class _LogReader:
@@ -94,36 +131,29 @@ class _LogReader:
         """In the order of their starts. None stands for the removal of the message before it."""
         self.state: Json = {}
         self._turn_ids_by_run: dict[str, str] = {}
-        self._pieces = defaultdict[str, list[str]](list)
+        self._position = 0
+        """That of the latest turn. A task outside the thread adds its messages to that turn."""
 
-    def take(self, position: int, entry: Any) -> None:
+    def take(self, entry: Json) -> None:
         """Apply the next entry."""
-        if isinstance(entry, dict) and "large" in entry:
-            text = "".join(self._pieces.pop(entry["large"], ()))
-            if not text:  # Its pieces were trimmed when the conversation was cleared.
-                return
-            entry = json.loads(text)
-        match entry:
-            case {"turn": str(turn_id)}:
-                self._take_for_turn(turn_id, entry)
-            case {"piece": str(text), "of": str(name)}:
-                self._pieces[name].append(text)
-            case {"pop": 1}:
-                self.turns[position] = None
-            case {"clear": 1}:
-                self.turns = {}
-                self.state = {}
-            case _:
-                raise PermanentError(f"state key {self._log.key!r} holds other data than messages; use another key")
+        if "turn" in entry:
+            self._take_for_turn(entry["turn"], entry)
+        elif "pop" in entry:
+            self.turns[object()] = None
+        else:
+            self.turns = {}
+            self.state = {}
 
     def _take_for_turn(self, turn_id: str, entry: Json) -> None:
         run = entry.get("run")
         if run:
             self.drop_unanswered(run)
-            self.turns[turn_id] = TurnLog(self._log)
+            self._position = entry.get("position", self._position)
+            self.turns[turn_id] = TurnLog(self._log, position=self._position)
             self._turn_ids_by_run[run] = turn_id
+            self.state = dict(entry.get("base", self.state))
         turn = self.turns.get(turn_id)
-        if not turn:  # The conversation was cleared while the turn ran.
+        if not turn:  # It began before the entries that are read, or before the conversation was cleared.
             return
         turn.load(entry)
         for key, value in entry.get("state", {}).items():
@@ -149,25 +179,74 @@ class MessageLog:
         """False for a task that must leave no history."""
         self.form = form
         self._counts = _turn_counts.setdefault(ctx, Counter())
+        self.is_in_thread = bool(ctx.thread and self.key.startswith(ctx.thread.key("")))
+        """Whether it belongs to the thread of which the task is a turn."""
 
     async def read(self) -> Conversation:
-        """Return the whole conversation."""
+        """Return the conversation. In a thread, that is what its history keeps of it."""
+        window = await ThreadWindow.read(self.adapter, self.form.dialect) if self.is_in_thread else None
+        if window:
+            entries = await self._recent_entries(window)
+        else:
+            stored = await self.adapter.ctx.state.entries(self.key) if self._is_kept else []
+            entries = _whole_entries(stored, self.key)
         reader = _LogReader(self)
-        entries = await self.adapter.ctx.state.entries(self.key) if self._is_kept else ()
-        for position, entry in enumerate(entries):
-            reader.take(position, entry)
+        for entry in entries:
+            reader.take(entry)
         reader.drop_unanswered(self.next_run())
 
-        messages: list[Json] = []
+        blocks = self._blocks(reader, window)
+        if not window:
+            return Conversation([each for block in blocks for each in block.messages], reader.state, None)
+        by_position = defaultdict[int, list[Json]](list)
+        for block in blocks:
+            by_position[block.position or window.first_position] += block.messages
+        return Conversation(window.arrange(by_position), reader.state, window)
+
+    async def _recent_entries(self, window: ThreadWindow[Json]) -> list[Json]:
+        """Return the end of the log, with the history's turns and the latest state that is not superseded."""
+        stored: list[Any] = []
+        before = None
+        while True:
+            page = await self.adapter.log_page(self.key, before=before, limit=PAGE_ENTRIES)
+            stored[:0] = page.values
+            before = page.start
+            entries = _whole_entries(stored, self.key)
+            starts = [each for each in entries if "position" in each]
+            is_whole = len(page.values) < PAGE_ENTRIES
+            if not is_whole and not (starts and starts[0]["position"] < window.first_position):
+                continue
+
+            # An older superseded turn needs no check: the history lacks it, and a later base replaces its state.
+            superseded = set()
+            has_state = False
+            for start in reversed(starts):
+                if await window.is_superseded(start["position"]):
+                    superseded.add(start["turn"])
+                elif "base" in start:
+                    has_state = True
+                    break
+            if is_whole or has_state or starts[0]["position"] < window.history.last_reset:
+                return [each for each in entries if each.get("turn") not in superseded]
+
+    def _blocks(self, reader: _LogReader, window: ThreadWindow[Json] | None) -> list[_Block]:
+        """Return the messages of each turn, with a result for each tool call that an unfinished turn has left open."""
+        blocks: list[_Block] = []
         for turn in reader.turns.values():
             if turn is None:
-                del messages[-1:]
+                last = next((block for block in reversed(blocks) if block.messages), None)
+                if last:
+                    last.messages.pop()
                 continue
             is_shortened = turn.is_unanswered and self.adapter.ctx.thread
-            messages += map(_shorten_prompts, turn.messages) if is_shortened else turn.messages
+            block = _Block(turn.position, list(map(_shorten_prompts, turn.messages) if is_shortened else turn.messages))
+            blocks.append(block)
             if not turn.has_ended:
-                messages += self.form.answer(messages, turn.results)
-        return Conversation(messages, reader.state)
+                withdrawn = window.withdrawn_results(turn.position) if window else {}
+                # It may have been about to answer the calls of the turn before it.
+                messages = [each for recent in blocks[-2:] for each in recent.messages]
+                block.messages += self.form.answer(messages, turn.results | withdrawn)
+        return blocks
 
     def next_run(self, *, begins: bool = False) -> str:
         """Return the "run" field for this task's next turn: the task's id and the turn's number."""
@@ -211,10 +290,11 @@ class MessageLog:
         text = json.dumps(entry)
         if len(text) > PIECE_CHARS_MAX:
             name = uuid4().hex
-            for number, start in enumerate(range(0, len(text), PIECE_CHARS_MAX)):
+            starts = range(0, len(text), PIECE_CHARS_MAX)
+            for number, start in enumerate(starts):
                 piece = {"piece": text[start : start + PIECE_CHARS_MAX], "of": name}
                 await self.adapter.note(name, number, "store large messages", "null", {self.key: [piece]})
-            entry = {"large": name}
+            entry = {"large": name, "pieces": len(starts)}
         return {self.key: [entry]}
 
 
@@ -226,6 +306,10 @@ class TurnLog:
     prompt_digest: str = ""
     state: Callable[[], Json] = dict
     """Returns the state that the turn has changed so far."""
+    base: Json | None = None
+    """The state at its start, if it has read that."""
+    position: int = 0
+    """Of a turn that was read: its position in the thread."""
     id: str = ""
     messages: list[Json] = field(default_factory=list)
     results: Json = field(default_factory=dict)
@@ -255,6 +339,10 @@ class TurnLog:
         entry = self._entry({"at": at, "add": added, "is_end": is_end})
         if not self.id:
             entry["run"] = self.log.next_run(begins=True)
+            if self.log.is_in_thread:
+                entry["position"] = self.log.adapter.turn_position
+                if self.base is not None:
+                    entry["base"] = self.base
         self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry)
         self.messages = list(messages)
         self.results = {}

@@ -32,11 +32,14 @@ from langgraph.checkpoint.serde.types import (
 )
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.run import current_run, graph_owner
 from worker_agent.integrations.langgraph.serializer import StrictSerializer
-from worker_agent.integrations.langgraph.storage import LOGS, Stored, change, current_adapter, recall
+from worker_agent.integrations.langgraph.storage import LOGS, Change, Stored, change, current_adapter, recall
 from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, ThreadIndex, WriteInfo
+from worker_agent.integrations.langgraph.turns import without_superseded
 from worker_agent.sdk.adapter import block_on
 
 _walked: ContextVar[ThreadIndex | None] = ContextVar("walked thread", default=None)
@@ -157,6 +160,8 @@ class Checkpointer(BaseCheckpointSaver[int]):
             entries[:0] = [each for each in found if each.seq <= head]
             base, transcript_id = rows[0].info  # It continues its parent transcript from `base`.
             head = min(head, base)
+            if not head:
+                break
         return _Transcript(ref.transcript_id, entries, has_later_entries)
 
     async def aget_delta_channel_history(self, *, config: RunnableConfig, channels: Sequence[str]) -> Any:
@@ -199,11 +204,15 @@ class Checkpointer(BaseCheckpointSaver[int]):
             await (self.adelete_thread(thread_id) if strategy == "delete" else _keep(thread_id, self._latest))
 
     def _latest(self, thread: ThreadIndex) -> builtins.list[Row]:
-        """Return the latest checkpoints, and the ancestors from which their `DeltaChannel`s are rebuilt."""
+        return self.with_ancestors(thread, [*thread.latest.values()])
+
+    def with_ancestors(self, thread: ThreadIndex, checkpoints: Sequence[Row]) -> builtins.list[Row]:
+        """Return some checkpoints, and the ancestors from which their `DeltaChannel`s are rebuilt."""
         kept = []
-        for row in thread.latest.values():
+        for row in checkpoints:
             kept.append(row)
             deltas = set(self._load(thread, row.refs[METADATA]).get("counters_since_delta_snapshot", ()))
+            deltas &= self._load(thread, row.refs[CHECKPOINT])["channel_versions"].keys()  # The others are empty.
             deltas -= row.refs.keys()  # Those with a snapshot here need no ancestor.
             while deltas and (row.namespace, row.parent_id) in thread.checkpoints:
                 row = thread.checkpoints[row.namespace, row.parent_id]
@@ -319,13 +328,22 @@ async def _read(thread_id: str) -> ThreadIndex:
     run = current_run.get()
     if run and run.stored.id == thread_id:
         return run.thread
-    return _walked.get() or await recall(thread_id)
+    return _walked.get() or await _visible(await recall(thread_id))
+
+
+async def _visible(thread: ThreadIndex) -> ThreadIndex:
+    """Hide what a rewind has superseded. It stays stored until the next turn runs the graph."""
+    adapter = current_adapter()
+    if not thread.turns or thread.turns[-1].turn_position == adapter.turn_position:
+        return thread
+    window = await ThreadWindow.read(adapter, DIALECT)
+    return await without_superseded(thread, window) if window else thread
 
 
 async def _write(thread_id: str, thread: ThreadIndex, rows: list[Row], *, finished: str) -> None:
-    def with_pieces(stored: Stored) -> list[Row]:
+    async def with_pieces(stored: Stored) -> Change:
         stored.thread.pieces.known |= thread.pieces.known
-        return rows
+        return Change(rows)
 
     run = current_run.get()
     if not run:
@@ -342,7 +360,12 @@ async def _write(thread_id: str, thread: ThreadIndex, rows: list[Row], *, finish
 async def _reset(name: str, thread_id: str, make: Callable[[Stored], list[Row] | None]) -> None:
     if current_run.get():
         raise InvalidRequest("a node deletes, copies or prunes a thread; do that in the handler, after the graph")
-    await change(f"langgraph {name}", thread_id, None, make, is_reset=True)
+
+    async def replacement(stored: Stored) -> Change | None:
+        rows = make(stored)
+        return None if rows is None else Change(rows, is_reset=True)
+
+    await change(f"langgraph {name}", thread_id, None, replacement)
 
 
 async def _keep(thread_id: str, select: Callable[[ThreadIndex], list[Row]]) -> None:
@@ -358,7 +381,7 @@ async def _keep(thread_id: str, select: Callable[[ThreadIndex], list[Row]]) -> N
         def is_used(row: Row) -> bool:
             if row.kind in ("answers", "result", "run"):
                 return id(row) in recent or (thread.run is not None and row.id == thread.run.id)
-            return row.kind == "transcript" or (row.namespace, row.id) in kept
+            return row.kind in ("transcript", "turn") or (row.namespace, row.id) in kept
 
         return [*filter(is_used, thread.rows)] if kept else []
 

@@ -30,14 +30,17 @@ from coordinator.features.tasks.payloads import to_plain
 from coordinator.features.tasks.waits import WAITS_MAX
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.approvals import together
+from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
+from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.run import GraphRun, OpenInterrupt, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
-from worker_agent.integrations.langgraph.storage import Stored, change, current_adapter, load
+from worker_agent.integrations.langgraph.storage import Change, Stored, change, current_adapter, load
 from worker_agent.integrations.langgraph.store import Store
 from worker_agent.integrations.langgraph.thread import Row
 from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call, with_thread_input
+from worker_agent.integrations.langgraph.turns import turn_rows, without_summarized, without_superseded
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import block_on
@@ -190,20 +193,32 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                 f"step {step!r} calls a durable graph, which records itself; call it outside the step{step_hint.get()}"
             )
 
-        def take(stored: Stored) -> list[Row] | None:
+        saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
+        window = await ThreadWindow.read(adapter, DIALECT)
+
+        async def take(stored: Stored) -> Change | None:
             run_id = digest([adapter.ctx.task_id, adapter.ctx.idempotency_key])
             latest = stored.thread.run
             if latest and latest.id == run_id:
                 return None
             if asked_by and not (latest and latest.id == asked_by):
                 raise stored.changed("by another task while this one waited for an answer, which is now void")
-            return [run_marker(run_id)]
+            if not window or asked_by:
+                return Change([run_marker(run_id)])
+            visible = await without_superseded(stored.thread, window)
+            turn = turn_rows(window.own_position, stored=stored.thread, kept=visible)
+            # A later run of the same turn must not prune what a replay of the earlier ones needs.
+            kept = without_summarized(visible, window, saver.with_ancestors) if turn else visible
+            if kept is stored.thread:
+                return Change([*turn, run_marker(run_id)])
+            return Change([*kept.rows, *turn, run_marker(run_id)], is_reset=True)
 
         await adapter.refuse_interruptions()
         shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
         run_id = await change("langgraph input", thread_id, shown, take)
-        saver = cast(Checkpointer, self._apply_checkpointer_allowlist(cast(Checkpointer, self.checkpointer)))
-        return GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
+        run = GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
+        run.window = window
+        return run
 
     async def _call(
         self, source: Source, input: Any, config: RunnableConfig | None, *, is_streaming: bool

@@ -1,4 +1,4 @@
-"""Wrap the start of LangGraph's graphs, nodes and tool calls, for which it has no hooks.
+"""Wrap the start of LangGraph's graphs, nodes, tool calls and model calls, for which it has no hooks.
 
 The wrappers are global, so that they also reach graphs that a node builds. Outside a durable graph they do nothing.
 """
@@ -11,6 +11,7 @@ from contextlib import nullcontext
 from functools import cache, partial, partialmethod
 from typing import Any
 
+from langchain_core.language_models import BaseChatModel
 from langgraph._internal._constants import CONFIG_KEY_CHECKPOINT_MAP
 from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
@@ -18,6 +19,7 @@ from langgraph.pregel import _loop, _runner
 from langgraph.pregel._algo import task_path_str
 
 from worker_agent.errors import Throttled
+from worker_agent.integrations.langgraph import models
 from worker_agent.integrations.langgraph.run import current_run
 from worker_agent.integrations.langgraph.tools import acall_tool, call_tool
 from worker_agent.integrations.langgraph.transcript import GraphNode
@@ -37,6 +39,10 @@ def install() -> None:
         (_loop.SyncPregelLoop, "__enter__", _enter),
         (ToolNode, "_arun_one", acall_tool),  # `wrap_tool_call` would also change which errors the node handles.
         (ToolNode, "_run_one", call_tool),
+        (BaseChatModel, "_agenerate_with_cache", models.agenerate),
+        (BaseChatModel, "_generate_with_cache", models.generate),
+        (BaseChatModel, "astream", models.astream),
+        (BaseChatModel, "stream", models.stream),
     ):
         setattr(owner, name, partialmethod(wrapper, getattr(owner, name)))
     vars(_runner)["arun_with_retry"] = partial(_run_node, vars(_runner)["arun_with_retry"])

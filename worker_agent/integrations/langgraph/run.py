@@ -23,11 +23,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
 
+from langchain_core.messages import BaseMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import Suspended
+from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
@@ -84,6 +86,8 @@ class GraphRun:
         self.asking: dict[str, Any] = {}
         """The tool calls that have raised interrupts, by interrupt id."""
         self.transcript: ThreadEventBuilder | None = None
+        self.window: ThreadWindow[BaseMessage] | None = None
+        """Set in a turn of a thread."""
         self.is_atomic = False
         """Whether the run cannot be continued half-way, so that all its rows are noted with its end."""
         self.tool_calls: set[asyncio.Future[None]] = set()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -92,6 +92,14 @@ class _PartialChange:
     position: int
     """Of its first entry in the log."""
     texts: list[str] = field(default_factory=list)
+
+
+class Change(NamedTuple):
+    """Rows for a thread."""
+
+    rows: list[Row]
+    is_reset: bool = False
+    """Whether they replace all earlier ones."""
 
 
 class _Claim(NamedTuple):
@@ -218,15 +226,13 @@ async def recall(thread_id: str) -> ThreadIndex:
     return stored.thread
 
 
-async def change(
-    name: str, thread_id: str, place: Any, make: Callable[[Stored], list[Row] | None], *, is_reset: bool = False
-) -> str:
+async def change(name: str, thread_id: str, place: Any, make: Callable[[Stored], Awaitable[Change | None]]) -> str:
     """Add rows in a step, once no other task holds the thread. Return the id of its latest run.
 
     Args:
         name: The step's name.
         place: Identifies the step further.
-        make: Returns the rows, or None if there is nothing to do. It may be called again.
+        make: Returns the change, or None if there is nothing to do. It may be called again.
     """
     adapter = current_adapter()
 
@@ -237,10 +243,11 @@ async def change(
             # Serial tasks never run side by side.
             if holder not in ("", ended_holder, adapter.ctx.task_id) and not (is_serial and adapter.is_serial):
                 return list(_Claim(holder))
-            rows = make(stored)
-            if rows is None or await stored.write(rows, is_reset=is_reset):
+            made = await make(stored)
+            if made is None or await stored.write(made.rows, is_reset=made.is_reset):
                 run_id = stored.thread.run.id if stored.thread.run else ""
-                return list(_Claim("", stored.reset_position, run_id))
+                may_have_reset = made is None or made.is_reset  # None: an earlier attempt may have made the change.
+                return list(_Claim("", stored.reset_position if may_have_reset else 0, run_id))
 
     ended_holder = ""
     for waits in itertools.count():
@@ -251,6 +258,6 @@ async def change(
             has_ended = await adapter.ctx.select(tasks=[claim.holder], timeout_s=min(2**waits, POLL_S_MAX))
         ended_holder = claim.holder if has_ended else ""
     key = adapter.history_key(LOGS + thread_id)
-    if is_reset and claim.reset_position and key:
+    if claim.reset_position and key:
         await adapter.ctx.state.trim(key, before=claim.reset_position)
     return claim.run_id

@@ -18,6 +18,9 @@ METADATA = "__metadata__"
 VALUE = "__value__"
 """Names in `Row.refs`. The other names in a checkpoint's row are its channels."""
 
+TurnStart = Literal["empty", "continued", "lost"]
+"""The state from which a turn starts. It is "lost" if a rewind has gone back further than the stored checkpoints."""
+
 
 class WriteInfo(NamedTuple):
     """Which LangGraph task has written to which channel."""
@@ -47,11 +50,12 @@ class Row(NamedTuple):
     | answers    | a tool call  | whether it has stopped at a question of its own               |
     | result     | a tool call  | whether it has used `@task`s                                  |
     | run        | a run        | `RunInfo`; empty if the run has ended and has cut off no node |
+    | turn       | its position | `TurnStart`; see turns.py                                     |
 
     Read `info` through the properties.
     """
 
-    kind: Literal["checkpoint", "write", "transcript", "answers", "result", "run"]
+    kind: Literal["checkpoint", "write", "transcript", "answers", "result", "run", "turn"]
     namespace: str
     id: str
     info: list[Any]
@@ -88,6 +92,17 @@ class Row(NamedTuple):
         return not self.info
 
     @property
+    def turn_position(self) -> int:
+        """Of a turn: the position of its message in the task's thread."""
+        return int(self.id)
+
+    @property
+    def turn_start(self) -> TurnStart:
+        """Of a turn: the state from which it starts."""
+        start: TurnStart = self.info[0]
+        return start
+
+    @property
     def is_root_checkpoint(self) -> bool:
         """Whether it is a checkpoint of the outermost graph."""
         return self.kind == "checkpoint" and not self.namespace
@@ -110,6 +125,8 @@ class ThreadIndex:
         """The newest checkpoint of each namespace."""
         self.run: Row | None = None
         """The newest row of kind run."""
+        self.turns: list[Row] = []
+        """The rows of kind turn."""
         self._others: defaultdict[tuple[str, str, str], list[Row]] = defaultdict(list)
         self.add(rows)
 
@@ -119,6 +136,8 @@ class ThreadIndex:
             self.rows.append(row)
             if row.kind == "run":
                 self.run = row
+            if row.kind == "turn":
+                self.turns.append(row)
             if row.kind != "checkpoint":
                 self._others[row.kind, row.namespace, row.id].append(row)
                 continue
@@ -133,6 +152,15 @@ class ThreadIndex:
     def since(self, row: Row) -> list[Row]:
         """Return the rows that follow one."""
         return [*takewhile(lambda each: each is not row, reversed(self.rows))][::-1]
+
+    def before(self, row: Row) -> list[Row]:
+        """Return the rows that precede one."""
+        return [*takewhile(lambda each: each is not row, self.rows)]
+
+    def turn_of(self, row: Row) -> Row | None:
+        """Return the row of the turn in which another one was added."""
+        later_turns = sum(each.kind == "turn" for each in self.since(row))
+        return self.turns[-1 - later_turns] if later_turns < len(self.turns) else None
 
     def writes(self, checkpoint: Row) -> list[Row]:
         """Return the pending writes of a checkpoint in LangGraph's order. Only special channels can be overwritten."""

@@ -37,11 +37,20 @@ async def with_thread_input(adapter: Adapter, input: Any) -> Any:
     *earlier, last = messages
     if last.type != "human":
         return input
-    said, files = await adapter.thread_input()
+    said, files = await adapter.thread_input(takes_documents=True)
     if files and isinstance(last.content, str):
         text = [{"type": "text", "text": last.content}] if last.content else []
-        last = last.model_copy(update={"content": [*text, *files]})
+        last = last.model_copy(update={"content": [*text, *map(_content_block, files)]})
     return input | {"messages": [*earlier, *map(AIMessage, said), last]} if said or files else input
+
+
+def _content_block(part: dict[str, Any]) -> dict[str, Any]:
+    """Return a PDF in LangChain's standard form. It takes the other parts of Chat Completions as they are."""
+    if part["type"] != "file":
+        return part
+    header, _, data = part["file"]["file_data"].partition(",")
+    media_type = header.removeprefix("data:").removesuffix(";base64")
+    return {"type": "file", "base64": data, "mime_type": media_type, "filename": part["file"]["filename"]}
 
 
 class ThreadEventBuilder:

@@ -31,6 +31,7 @@ from langgraph.types import Command, Send
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.history import shorten_prompt
 from worker_agent.integrations.langgraph.checkpointer import address_of, config_of
+from worker_agent.integrations.langgraph.conversation import arrange
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.thread import VALUE, Row
 from worker_agent.integrations.langgraph.tools import call_key
@@ -49,25 +50,34 @@ async def prepare(run: GraphRun, loop: Any) -> None:
     _, namespace = address_of(loop.checkpoint_config)
     wanted = settings.get("checkpoint_id")
     row = run.thread.checkpoints.get((namespace, wanted)) if wanted else run.thread.latest.get(namespace)
-    if not row or not loop.checkpointer or settings.get(CONFIG_KEY_REPLAY_STATE):
+    if not loop.checkpointer or settings.get(CONFIG_KEY_REPLAY_STATE):
         return
     if settings.get(CONFIG_KEY_RESUMING, loop.input is None or isinstance(loop.input, Command)):
-        _check(run, loop.nodes, loop.specs, row)
-    elif not wanted and (START in row.refs or any(_targets(run, row))):
-        inherited = await _from_subgraphs(run, loop.checkpointer, loop.nodes, row)
-        first = loop._first  # It applies the new input, once the checkpoint is loaded.
+        if row:
+            _check(run, loop.nodes, loop.specs, row)
+        return
+    unfinished = row if row and (START in row.refs or any(_targets(run, row))) else None
+    window = None if namespace else run.window
+    if wanted or not (unfinished or window):
+        return
+    inherited = await _from_subgraphs(run, loop.checkpointer, loop.nodes, unfinished) if unfinished else []
+    first = loop._first  # It applies the new input, once the checkpoint is loaded.
 
-        def complete_first(**options: Any) -> Any:
-            versions = loop.checkpoint["channel_versions"]
-            pending = loop.checkpoint_pending_writes
-            changed = _complete(run, row, loop.channels, pending=pending, inherited=inherited, input=loop.input)
-            versions |= dict.fromkeys(changed, max(versions.values()) + 1)
+    def complete_first(**options: Any) -> Any:
+        versions = loop.checkpoint["channel_versions"]
+        pending = loop.checkpoint_pending_writes
+        changed: set[str] = set()
+        if unfinished:
+            changed |= _complete(run, unfinished, loop.channels, pending=pending, inherited=inherited, input=loop.input)
             pending[:] = [(task_id, key, value) for task_id, key, value in pending if task_id != NULL_TASK_ID]
-            # LangGraph stores the whole value of a DeltaChannel that has pending writes.
-            pending += [(INPUT, key, None) for key in changed]
-            return first(**options)
+        if window:
+            changed |= arrange(window, run.thread, row, loop.channels)
+        versions |= dict.fromkeys(changed, max(versions.values(), default=0) + 1)
+        # LangGraph stores the whole value of a DeltaChannel that has pending writes.
+        pending += [(INPUT, key, None) for key in changed]
+        return first(**options)
 
-        loop._first = complete_first
+    loop._first = complete_first
 
 
 def refuse(run: GraphRun, difference: str) -> None:
@@ -182,6 +192,8 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
     """Return the writes that give the model a result for a tool call that an earlier run left open."""
     rows = run.thread.since(checkpoint)
     own = [row for row in rows if row.kind in ("result", "answers") and row.id.endswith(call_key(call))]
+    turn = run.thread.turn_of(checkpoint)
+    withdrawn = run.window.withdrawn_results(turn.turn_position) if run.window and turn else {}
     if own and own[-1].kind == "result":
         result = run.load(own[-1].refs[VALUE])
         writes: list[Write] = []
@@ -193,6 +205,8 @@ def _outcome(run: GraphRun, checkpoint: Row, key: str, call: ToolCall) -> list[W
         if any(name == key for name, _ in writes):
             return writes
         text = "The tool ran, but its turn was abandoned."
+    elif call["id"] in withdrawn:
+        text = withdrawn[call["id"]]
     elif own:
         text = NOT_RUN if own[-1].is_asking else UNKNOWN
     else:

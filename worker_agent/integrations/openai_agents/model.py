@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, cast
 
 import agents
@@ -17,6 +18,7 @@ from openai._models import construct_type
 from pydantic import BaseModel, TypeAdapter
 from pydantic_core import to_jsonable_python
 
+from coordinator.features.threads.history import valid_arguments
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
@@ -49,28 +51,34 @@ class _StepModel(Model):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._model, name)
 
-    async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
-        async def call() -> Any:
-            response = await self._model.get_response(*args, **kwargs)
+    async def get_response(
+        self, system_instructions: str | None, input: Any, *args: Any, **kwargs: Any
+    ) -> ModelResponse:
+        async def call(items: Any) -> Any:
+            response = await self._model.get_response(system_instructions, items, *args, **kwargs)
             usage = _USAGE.dump_python(response.usage, mode="json")
             return vars(response) | {"output": list(map(_dump, response.output)), "usage": usage}
 
-        await self._show_results(*args, **kwargs)
-        fields = await self._step(self._name, self._place(*args, **kwargs), call)
+        await self._show_results(input)
+        fields = await self._step(self._name, self._place(input, *args, **kwargs), partial(self._send, call, input))
         response = ModelResponse(**fields | {"output": [], "usage": _USAGE.validate_python(fields["usage"])})
         # Like the client, do not validate: providers deviate from the schema.
         response.output = cast(Any, construct_type(value=fields["output"], type_=list[TResponseOutputItem]))
         await self._save_calls(response.output)
         return response
 
-    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[TResponseStreamEvent]:
+    async def stream_response(
+        self, system_instructions: str | None, input: Any, *args: Any, **kwargs: Any
+    ) -> AsyncIterator[TResponseStreamEvent]:
         has_reader = self._run.has_reader or not self._is_main
         live: asyncio.Queue[Any] = asyncio.Queue()
+        kept: list[Any] = []
 
-        async def call() -> Any:
-            kept = []
+        async def call(items: Any) -> Any:
+            del kept[live_count + live.qsize() :]  # After a refusal, only the events that were passed on count.
             is_live = has_reader
-            async with aclosing(cast(Any, self._model.stream_response(*args, **kwargs))) as events:
+            stream = self._model.stream_response(system_instructions, items, *args, **kwargs)
+            async with aclosing(cast(Any, stream)) as events:
                 async for event in events:
                     if self._is_main and self._run.emits_text:
                         await self._run.emit(event)
@@ -86,10 +94,10 @@ class _StepModel(Model):
                 raise agents.ModelBehaviorError("the model's stream ended without a complete response")
             return kept
 
-        await self._show_results(*args, **kwargs)
-        place = self._place(*args, **kwargs)
+        await self._show_results(input)
+        place = self._place(input, *args, **kwargs)
         live_count = 0
-        step = asyncio.ensure_future(self._step(f"{self._name} stream", place, call))
+        step = asyncio.ensure_future(self._step(f"{self._name} stream", place, partial(self._send, call, input)))
         step.add_done_callback(lambda _: live.put_nowait(None))
         try:
             while event := await live.get():
@@ -102,6 +110,21 @@ class _StepModel(Model):
             if event.type == "response.completed":
                 await self._save_calls(event.response.output)
             yield event
+
+    async def _send(self, call: Callable[[Any], Awaitable[Any]], input: Any) -> Any:
+        """Call the model. In a thread, correct a prompt that the provider refuses, and send it again."""
+        if isinstance(input, str):
+            return await call(input)
+        items = [_valid_call(each) if each.get("type") == "function_call" else each for each in input]
+        window = self._run.window if self._is_main else None
+        while True:
+            try:
+                return await call(items)
+            except Exception as error:
+                corrected = await window.after_refusal(items, error) if window else None
+                if not corrected:
+                    raise
+                items = corrected
 
     async def _step(self, name: str, place: object, call: Callable[[], Awaitable[Any]]) -> Any:
         """Run a model's step. It also records what hooks have done to the context, which may differ in a replay."""
@@ -144,19 +167,22 @@ class _StepModel(Model):
                 await self._run.result._event_queue.join()
             await transcript.add_message(calls)
 
-    async def _show_results(self, system_instructions: object, input: Any, *_: Any, **__: Any) -> None:
+    async def _show_results(self, input: Any) -> None:
         transcript = self._run.transcript
         if self._is_main and transcript and transcript.open:
             await transcript.add_results(results_of(input))
 
-    def _place(
-        self, system_instructions: object, input: Any, model_settings: object, tools: Any, *_: Any, **__: Any
-    ) -> Any:
+    def _place(self, input: Any, model_settings: object, tools: Any, *_: Any, **__: Any) -> Any:
         """Identify a model call. The main run's calls are sequential, so their changing inputs are left out."""
         for tool in tools:
             if isinstance(tool, _LOCAL_TOOLS) or (isinstance(tool, agents.ShellTool) and tool.executor):
                 raise PermanentError(f"a replay would repeat the calls of a {type(tool).__name__}; use a function tool")
         return [self._run.token, None if self._is_main else digest(to_jsonable_python(input, fallback=str))]
+
+
+def _valid_call(item: dict[str, Any]) -> dict[str, Any]:
+    """Return an earlier tool call as every provider accepts it, whatever the model wrote."""
+    return item | {"arguments": valid_arguments(item["arguments"])}
 
 
 def _dump(value: BaseModel) -> Any:

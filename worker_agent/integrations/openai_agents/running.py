@@ -158,7 +158,7 @@ class StreamedRun:
         provider_has_history = self._options.get("conversation_id") or self._options.get("previous_response_id")
         if is_reply and not session and not provider_has_history:
             session = StateSession(self._ctx, resume=False)
-        said, files = await adapter.thread_input()
+        said, files = await adapter.thread_input(takes_documents=True)
         earlier = [{"role": "assistant", "content": each} for each in said] if session else []
         # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
         sent = [_with_files(self._input, files)] if files and isinstance(self._input, str) else items
@@ -218,6 +218,8 @@ def _with_files(text: str, files: list[Json]) -> Json:
     for file in files:
         if "text" in file:
             content.append({"type": "input_text", "text": file["text"]})
+        elif "file" in file:
+            content.append({"type": "input_file", **file["file"]})
         else:
             content.append({"type": "input_image", "image_url": file["image_url"]["url"], "detail": "auto"})
     return {"role": "user", "content": content}

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Any
 
 import agents
@@ -11,8 +10,9 @@ from agents import Agent, TResponseInputItem
 from pydantic_core import to_jsonable_python
 
 from worker_agent.errors import PermanentError
-from worker_agent.integrations.common import snapshot
+from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Json, MessageLog, TurnLog
+from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.context import Context
@@ -29,7 +29,7 @@ class StateSession(agents.SessionABC):
 
     def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
         self.session_id = digest([ctx.user, key])
-        self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls))
+        self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls, _DIALECT))
         self._resume = resume
         self._run: RunnerCall | None = None
         self._stored: list[Any] = []
@@ -67,7 +67,8 @@ class StateSession(agents.SessionABC):
         self._run = current
         conversation = await self._log.read()
         self._stored = conversation.messages
-        current.turn = TurnLog(self._log, digest(items))
+        current.window = conversation.window
+        current.turn = TurnLog(self._log, digest(items), base=conversation.state)
         if self._resume:
             carried = _CarriedState(current, agent, conversation.state)
             current.turn.state = carried.changes
@@ -86,24 +87,12 @@ class _CarriedState:
         self._current = current
         self._given_agent = given_agent
         self._agent_key = f"agent after {given_agent.name}"
-        self._context_prefix = f"context {type(current.context).__name__} "
-        for key, change in state.items():
-            if key.startswith(self._context_prefix):
-                with suppress(ValueError, AttributeError):  # A deployment has changed the field.
-                    snapshot.apply(current.context, change)
+        self._context = CarriedObject(current.context, state)
         self.first_agent = _find_agent(given_agent, state.get(self._agent_key))
-        self._before = snapshot.snapshot(current.context)
-        self._changed_slots: dict[snapshot.Slot, bool] = {}
 
     def changes(self) -> Json:
         """Return the state that this turn has changed so far."""
-        context = self._current.context
-        self._changed_slots.update(snapshot.changed_slots(self._before, snapshot.snapshot(context)))
-        kept = {
-            slot: is_in_place for slot, is_in_place in self._changed_slots.items() if snapshot.is_data(context, slot)
-        }
-        changes, _ = snapshot.describe(context, kept)
-        state: Json = {self._context_prefix + json.dumps(snapshot.slot_of(change)): change for change in changes}
+        state = self._context.changes()
         last_agent = self._current.agent or self.first_agent
         if last_agent is not self._given_agent or self.first_agent is not self._given_agent:
             state[self._agent_key] = last_agent.name
@@ -137,3 +126,24 @@ def _answer_calls(items: list[Json], results: Json) -> list[Json]:
         for call_id in call_ids
         if call_id not in answered
     ]
+
+
+def _role(item: Json) -> Role:
+    if item.get("role") in ("system", "developer"):
+        return "system"
+    if item.get("role") == "user":
+        return "user"
+    return "tool" if item.get("type") == "function_call_output" else "assistant"
+
+
+def _edit_content(item: Json, edit: Callable[[Any], Any]) -> Json:
+    field = "output" if "output" in item else "content"
+    return item | {field: edit(item[field])}
+
+
+_DIALECT = Dialect[Json](
+    user_message=lambda text: {"role": "user", "content": text},
+    role=_role,
+    contents=lambda item: [item[field] for field in ("content", "output", "arguments") if field in item],
+    edit_content=_edit_content,
+)

@@ -225,7 +225,7 @@ async def test_an_oversized_message_fails_one_turn(
 async def test_a_framework_trims_a_full_history(
     model: ScriptedModel, framework: str, job: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What the guide recommends lets a thread go on after its answered messages have filled the context."""
+    """The adapter gets the third turn past the full context. Then the framework's own trimming works beside it."""
     monkeypatch.setattr(model, "context_tokens", 12_500)
     trims = False
 
@@ -248,7 +248,7 @@ async def test_a_framework_trims_a_full_history(
         for number in range(6):
             trims = number > 2
             await post(tester, "chat", script(job, f"ok{number}", "x" * 18_000))
-        assert [each.state for each in events(tester, "end")] == [*["succeeded"] * 2, "failed", *["succeeded"] * 3]
+        assert [each.state for each in events(tester, "end")] == ["succeeded"] * 6
         assert '"ok4"' in json.dumps(model.requests[-1])
 
 

@@ -1,0 +1,327 @@
+"""The agents of all three frameworks follow a thread's rewinds and summaries, at a provider that checks histories."""
+
+from __future__ import annotations
+
+import logging
+import operator
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from statistics import mean
+from typing import Annotated, Any
+
+import agents
+import pydantic_ai
+import pytest
+from deepagents import create_deep_agent
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.tools import tool
+from langgraph.graph import START, MessagesState, StateGraph
+
+from coordinator.client import File
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
+from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
+from tests.support.pdf import pdf_with_text
+from worker_agent import App, Context
+from worker_agent.integrations.common import history
+from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.openai_agents import StateSession, run
+from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.runtime.llm import documents
+from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
+
+TURN_COUNT = 1_000
+NOTES = "The user is Ann."
+each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+each_agent = pytest.mark.parametrize("framework", [*FRAMEWORKS, pytest.param("deepagents", marks=pytest.mark.full)])
+
+
+def look(size: int = 1) -> str:
+    """Look something up."""
+    return "seen " * size
+
+
+def pay(amount: int) -> str:
+    """Pay, after an approval."""
+    return f"paid {amount}"
+
+
+def pydantic_turn() -> Callable[[Context, str], Any]:
+    tools = [pydantic_ai.Tool(look), pydantic_ai.Tool(pay, requires_approval=True)]
+    agent = pydantic_ai.Agent("openai:gpt-4o", name="a", system_prompt=SYSTEM, tools=tools, capabilities=[Durability()])
+    return lambda _, message: agent.run(message)
+
+
+def openai_turn() -> Callable[[Context, str], Any]:
+    tools: Any = [agents.function_tool(look), agents.function_tool(pay, needs_approval=True)]
+    agent = agents.Agent[None](name="a", model="gpt-4o", instructions=SYSTEM, tools=tools)
+    return lambda ctx, message: run(ctx, agent, message)
+
+
+def graph_turn() -> Callable[[Context, str], Any]:
+    middleware: Any = [HumanInTheLoopMiddleware({"pay": True})]
+    graph = durable(create_agent(chat_model(), [tool(look), tool(pay)], system_prompt=SYSTEM, middleware=middleware))
+    return lambda _, message: graph.ainvoke({"messages": [("user", message)]})
+
+
+def deep_turn() -> Callable[[Context, str], Any]:
+    tools = [tool(look), tool(pay)]
+    graph = durable(create_deep_agent(chat_model(), tools, system_prompt=SYSTEM, interrupt_on={"pay": True}))
+    return lambda _, message: graph.ainvoke({"messages": [("user", message)]})
+
+
+TURNS = {"pydantic_ai": pydantic_turn, "openai_agents": openai_turn, "langgraph": graph_turn, "deepagents": deep_turn}
+
+
+def answer(request: ModelRequest) -> str:
+    return NOTES if request.prompt.startswith("<notes>") else "Fine."
+
+
+class Chat(AppTester):
+    """One thread with an agent."""
+
+    def __init__(
+        self,
+        make_turn: Callable[[], Callable[[Context, str], Any]],
+        model: StandInModel | None = None,
+        *,
+        tokens_max: int = 32_000,
+        summarize: bool = True,
+        replay: bool = True,
+    ) -> None:
+        app = App()
+        turns: list[Any] = []
+
+        @app.task(serial="thread", summarize=summarize)
+        async def chat(ctx: Context, message: str) -> Any:
+            if not turns:  # The clients need the model's address, so they are made once it runs.
+                turns.append(make_turn())
+            result = await turns[0](ctx, message)
+            return result if isinstance(result, list) else None
+
+        self.model = model or StandInModel(default=answer)
+        config = ClusterConfig(llm=LlmSettings(model="qwen3", history_tokens_max=tokens_max))
+        super().__init__(app, config, model=self.model, replay=replay)
+
+    async def say(self, text: str, *, replaces: str = "", **options: Any) -> Any:
+        """Run a turn. It is an edit of the message that begins with `replaces`."""
+        position = self.position_of(replaces) if replaces else 0
+        return await self.result(await self.post("chat", text, user="ann", thread="a", replaces=position, **options))
+
+    async def talk(self, count: int, tokens: int = 200) -> None:
+        for number in range(count):
+            await self.say(f"{number}: " + "word" * tokens)
+
+    def position_of(self, text: str) -> int:
+        events = self.transcript("a", user="ann", view="visible")
+        return next(each.position for each in events if each.type == "user" and each.text.startswith(text))
+
+    @property
+    def request(self) -> ModelRequest:
+        """The agent's last request."""
+        return next(each for each in reversed(self.model.requests) if not each.prompt.startswith("<notes>"))
+
+    @property
+    def texts(self) -> list[str]:
+        """What the user, the model and the tools have said in that request."""
+        parts = self.request.parts
+        return [part.text for part in parts if part.role != "system" and part.kind in ("text", "tool_result")]
+
+    @property
+    def system_prompts(self) -> int:
+        return sum(SYSTEM in part.text for part in self.request.parts if part.role == "system")
+
+
+@each_agent
+async def test_what_was_taken_back_never_reaches_the_model(framework: str) -> None:
+    async with Chat(TURNS[framework], StandInModel(["Hello.", ToolCall("look")], default=answer)) as chat:
+        for text in "hi", "my salary is 90k", "thanks":
+            await chat.say(text)
+        await chat.say("my salary is private", replaces="my salary")
+        first, reply, note, edited = chat.texts
+        assert [first, reply, edited] == ["hi", "Hello.", "my salary is private"]
+        assert "look" in note
+
+        await chat.say("more")
+        assert chat.texts == [first, reply, note, edited, "Fine.", "more"]
+        await chat.say("hello", replaces="hi")
+        assert chat.texts[-1:] == ["hello"]
+        assert not {"hi", edited} & set(chat.texts)
+        assert chat.system_prompts == 1
+
+        await chat.reset("a", user="ann")
+        await chat.say("anew")
+        assert chat.texts == ["anew"]
+        assert chat.system_prompts == 1
+
+
+@each_agent
+async def test_a_withdrawn_call_did_not_run(framework: str) -> None:
+    async with Chat(TURNS[framework], StandInModel([ToolCall("pay", {"amount": 500})], default=answer)) as chat:
+        await chat.post("chat", "pay 500", user="ann", thread="a")
+        await chat.say("no, 50")
+        [shown] = (each.text for each in chat.transcript("a", user="ann") if each.type == "tool")
+        assert shown.startswith("Not approved")
+        assert chat.texts == ["pay 500", shown, "no, 50"]
+
+
+@each_agent
+async def test_a_summary_replaces_only_its_turns(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The system prompt stays (semantic-kernel 12708 and zeroclaw 5264 cut elsewhere). A rewind undoes the summary."""
+    monkeypatch.setattr(history, "PAGE_ENTRIES", 3)
+    async with Chat(TURNS[framework], tokens_max=1_000) as chat:
+        await chat.talk(9)
+        summary, *rest = chat.texts
+        assert summary == SUMMARY_OPENING + NOTES
+        kept = [each.text for each in chat.transcript("a", user="ann", view="history") if each.type == "user"]
+        assert rest[::2][-len(kept) :] == kept
+        assert not any(each.startswith("0:") for each in rest)
+        assert chat.system_prompts == 1
+
+        await chat.say("edited", replaces="8:")
+        assert [each[:2] for each in chat.texts[-3:]] == ["7:", "Fi", "ed"]
+        await chat.say("edited again", replaces="1:")
+        assert [each[:2] for each in chat.texts] == ["0:", "Fi", "ed"]
+        assert not chat.model.refusals
+
+
+@each_framework
+async def test_without_a_summary_old_turns_are_left_out(framework: str) -> None:
+    """The framework's messages count, and a long result is shortened."""
+    model = StandInModel([ToolCall("look", {"size": 5_000})], default=answer)
+    async with Chat(TURNS[framework], model, tokens_max=500, summarize=False) as chat:
+        await chat.talk(2, tokens=1)
+        assert "left out here" in chat.texts[1]
+        await chat.talk(4, tokens=300)
+        assert chat.texts[0] == LEFT_OUT
+        assert chat.request.input_tokens < 1_600
+        assert chat.system_prompts == 1
+
+
+@each_framework
+@pytest.mark.parametrize("summarize", [True, pytest.param(False, marks=pytest.mark.full)])
+async def test_a_full_window_fails_no_turn(framework: str, summarize: bool) -> None:
+    """The window is far smaller than the limits assume."""
+    async with Chat(TURNS[framework], StandInModel(default=answer, context_tokens=2_500), summarize=summarize) as chat:
+        await chat.talk(7, tokens=500)
+        assert chat.model.refusals
+        assert chat.texts[0] == (SUMMARY_OPENING + NOTES if summarize else LEFT_OUT)
+        assert chat.system_prompts == 1
+
+
+@each_framework
+async def test_broken_arguments_do_not_break_the_thread(framework: str) -> None:
+    async with Chat(TURNS[framework], StandInModel([ToolCall("look", "size=3")], default=answer)) as chat:
+        await chat.talk(2, tokens=1)
+        [call] = (part for part in chat.request.parts if part.kind == "tool_call")
+        assert "INVALID_JSON" in call.text
+        assert not chat.model.refusals
+
+
+@each_framework
+async def test_a_pdf_is_a_document_or_else_its_text(framework: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    pdf = pdf_with_text("Rent is due")
+    monkeypatch.setattr(documents, "_extract", {pdf: "Rent is due"}.get)  # It has its own tests, and starts a process.
+    async with Chat(TURNS[framework]) as chat:
+        await chat.say("read this", attachments=[File(pdf, "application/pdf", "a.pdf")])
+        assert [part.kind for part in chat.request.parts].count("file") == 1
+        chat.model.script.append(HttpError(400, "This model takes no files."))
+        await chat.say("and now?")
+        assert "Rent is due" in chat.texts
+
+
+@dataclass
+class Cart:
+    items: list[str] = field(default_factory=list)
+
+
+def pydantic_cart() -> Callable[[Context, str], Any]:
+    agent = pydantic_ai.Agent("openai:gpt-4o", name="a", deps_type=Cart, capabilities=[Durability()])
+
+    @agent.tool
+    def add(run: pydantic_ai.RunContext[Cart], item: str) -> None:
+        run.deps.items.append(item)
+
+    async def turn(_: Context, message: str) -> list[str]:
+        cart = Cart()
+        await agent.run(message, deps=cart)
+        return cart.items
+
+    return turn
+
+
+def openai_cart() -> Callable[[Context, str], Any]:
+    @agents.function_tool
+    def add(run: agents.RunContextWrapper[Cart], item: str) -> None:
+        run.context.items.append(item)
+
+    async def turn(ctx: Context, message: str) -> list[str]:
+        cart = Cart()
+        agent = agents.Agent[Cart](name="a", model="gpt-4o", tools=[add])
+        await run(ctx, agent, message, context=cart, session=StateSession(ctx))
+        return cart.items
+
+    return turn
+
+
+class CartState(MessagesState):
+    items: Annotated[list[str], operator.add]
+
+
+def graph_cart() -> Callable[[Context, str], Any]:
+    def add(state: CartState) -> dict[str, Any]:
+        return {"messages": [chat_model().invoke(state["messages"])], "items": [state["messages"][-1].text[0]]}
+
+    graph: Any = durable(StateGraph(CartState).add_node(add).add_edge(START, "add").compile())
+
+    async def turn(_: Context, message: str) -> Any:
+        before = (await graph.aget_state({"configurable": {"thread_id": "a"}})).values.get("items", [])
+        after = (await graph.ainvoke({"messages": [("user", message)]}))["items"]
+        assert after[:-1] == before
+        return after
+
+    return turn
+
+
+def add_first_letter(request: ModelRequest) -> str | ToolCall:
+    if "add" in request.tools and request.parts[-1].role == "user":
+        return ToolCall("add", {"item": request.parts[-1].text[0]})
+    return answer(request)
+
+
+@pytest.mark.parametrize("make_turn", [pydantic_cart, openai_cart, graph_cart])
+async def test_state_outlasts_summaries_and_follows_rewinds(make_turn: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each turn is so large that a summary soon covers it."""
+    monkeypatch.setattr(history, "PAGE_ENTRIES", 3)
+    async with Chat(make_turn, StandInModel(default=add_first_letter), tokens_max=600) as chat:
+        for letter in "abcd":
+            await chat.say(letter * 1_400)
+        assert await chat.say("e") == list("abcde")
+        assert chat.texts[0] == SUMMARY_OPENING + NOTES
+        assert await chat.say("f", replaces="e") == list("abcdf")
+        await chat.reset("a", user="ann")
+        assert await chat.say("g") == ["g"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1_800)
+@each_agent
+async def test_a_long_thread_is_cached_and_costs_a_bounded_time(framework: str) -> None:
+    """A turn's CPU time follows the length of the history, which the summaries bound, and not that of the thread."""
+    cpu_s = []
+    async with Chat(TURNS[framework], replay=False) as chat:
+        for number in range(TURN_COUNT):
+            started_s = time.thread_time()
+            await chat.say(f"{number}: " + "word" * 400)
+            cpu_s.append(time.thread_time() - started_s)
+            chat.model.requests.clear()
+    usages = [each.usage for each in chat.model_calls]
+    cached_share = sum(each.cached_tokens for each in usages) / sum(each.input_tokens for each in usages)
+    # The history grows and shrinks about every 60 turns, so single turns say little.
+    means_s = [mean(cpu_s[5:15]), mean(cpu_s[80:140]), mean(cpu_s[-60:])]
+    logging.warning("cached: %.3f; CPU seconds of the tenth, the middle and the last turns: %s", cached_share, means_s)
+    assert cached_share >= 0.9
+    assert mean(cpu_s[-60:]) <= 1.5 * mean(cpu_s[80:140])

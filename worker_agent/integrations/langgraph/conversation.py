@@ -1,0 +1,132 @@
+"""Keep a graph's channel `messages` in line with the history of the task's thread.
+
+When a turn gives the graph new input, each message of the turn before it is marked with that turn's position. The
+channel is then replaced with what `ThreadWindow.arrange` keeps. The graph's other channels stay as they are.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
+from typing import Any
+from uuid import uuid4
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from langgraph.channels import BinaryOperatorAggregate, DeltaChannel
+from langgraph.channels.transcript import TranscriptChannel
+from langgraph.types import Overwrite
+
+from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.features.threads.history import EMPTY, LEFT_OUT, valid_arguments, valid_tool_name
+from worker_agent.integrations.common.messages import Dialect, Role
+from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
+
+TURN_KEY = "thread_turn"
+"""In a message's `response_metadata`, which no provider is sent: the position of its turn, or _NOTE."""
+_NOTE = 0
+"""Marks the summary and the notes, which each turn makes anew."""
+_DEEP_AGENTS_SUMMARY = "_summarization_event"
+"""The channel in which Deep Agents keeps a summary of its own, with an index into `messages`."""
+_ROLES: dict[str, Role] = {"system": "system", "human": "user", "tool": "tool"}
+
+
+def _user_message(text: str) -> BaseMessage:
+    return HumanMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: _NOTE})
+
+
+def _contents(message: BaseMessage) -> list[Any]:
+    calls = message.tool_calls if isinstance(message, AIMessage) else []
+    return [message.content, *(call["args"] for call in calls)]
+
+
+def _edit_content(message: BaseMessage, edit: Callable[[Any], Any]) -> BaseMessage:
+    return message.model_copy(update={"content": edit(message.content)})
+
+
+DIALECT = Dialect[BaseMessage](
+    user_message=_user_message,
+    role=lambda message: _ROLES.get(message.type, "assistant"),
+    contents=_contents,
+    edit_content=_edit_content,
+)
+
+
+def arrange(
+    window: ThreadWindow[BaseMessage], thread: ThreadIndex, checkpoint: Row | None, channels: Mapping[str, Any]
+) -> set[str]:
+    """Replace the messages that the graph has loaded from `checkpoint`. Return the channels that have changed."""
+    channel = channels.get("messages")
+    if not isinstance(channel, BinaryOperatorAggregate | DeltaChannel | TranscriptChannel):
+        return set()
+    old = channel.get() if channel.is_available() else []
+    if not isinstance(old, list) or not all(isinstance(each, BaseMessage) for each in old):
+        return set()
+
+    system = list(takewhile(lambda each: each.type == "system", old))
+    if checkpoint:
+        last_turn = thread.turn_of(checkpoint)
+        stored = _by_turn(old[len(system) :], last_turn.turn_position if last_turn else window.own_position)
+    elif thread.turns[-1].turn_start == "lost":
+        stored = _from_transcript(window)
+    else:
+        stored = {}
+    # Turns that were left out are gone from the state. So the note stays, until another summary covers them.
+    notes = [each.content for each in old if each.response_metadata.get(TURN_KEY) == _NOTE]
+    is_cut = LEFT_OUT in notes and window.history.summary in ("", *notes)
+    new = [*system, *window.arrange(stored, is_cut=is_cut)]
+    if not old and not new:
+        return set()
+    channel.update([Overwrite(new)])
+
+    has_moved = [each.content for each in old] != [each.content for each in new[: len(old)]]
+    if has_moved and _DEEP_AGENTS_SUMMARY in channels:
+        channels[_DEEP_AGENTS_SUMMARY].update([None])
+        return {"messages", _DEEP_AGENTS_SUMMARY}
+    return {"messages"}
+
+
+def _by_turn(messages: Sequence[BaseMessage], last_position: int) -> dict[int, list[BaseMessage]]:
+    """Group messages by their turn, without the notes. Those after the last marked one are of `last_position`."""
+    positions = [each.response_metadata.get(TURN_KEY) for each in messages]
+    marked = [index for index, position in enumerate(positions) if position]
+    # A node may have put a message among earlier ones, such as a missing result. It then goes with its neighbours.
+    current = positions[marked[0]] if marked else last_position
+    turns = defaultdict[int, list[BaseMessage]](list)
+    for index, (message, position) in enumerate(zip(messages, positions, strict=True)):
+        if position == _NOTE:
+            continue
+        if marked and index > marked[-1]:
+            current = last_position
+        current = position or current
+        assert current is not None
+        turns[current].append(message if position else _marked(message, current))
+    return turns
+
+
+def _marked(message: BaseMessage, position: int) -> BaseMessage:
+    return message.model_copy(update={"response_metadata": message.response_metadata | {TURN_KEY: position}})
+
+
+def _from_transcript(window: ThreadWindow[BaseMessage]) -> dict[int, list[BaseMessage]]:
+    """Return the history's earlier turns as the transcript has them, for a graph whose own messages are gone."""
+    return {
+        turn.position: [_marked(_message(event), turn.position) for event in turn.events]
+        for turn in window.history.turns
+        if not turn.is_own
+    }
+
+
+def _message(event: ThreadEvent) -> BaseMessage:
+    message_id = str(uuid4())
+    if event.type == "user":
+        return HumanMessage(event.text or EMPTY, id=message_id)
+    if event.type == "tool":
+        return ToolMessage(event.text or EMPTY, tool_call_id=event.tool_call_id, id=message_id)
+    calls = [
+        {"id": call.id, "name": valid_tool_name(call.name), "args": json.loads(valid_arguments(call.arguments))}
+        for call in event.tool_calls
+    ]
+    return AIMessage(event.text or ("" if calls else EMPTY), tool_calls=calls, id=message_id)

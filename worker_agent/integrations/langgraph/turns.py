@@ -1,0 +1,69 @@
+"""Follow a thread's rewinds and summaries in the rows of a LangGraph thread.
+
+Each turn begins with a row of the kind "turn". So the rows before it are the graph's whole state at that turn's start,
+and a rewind only has to drop the rest. The rows of summarized turns are dropped too, so that a turn reads a bounded
+number of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.integrations.langgraph.thread import Row, ThreadIndex, TurnStart
+
+WithAncestors = Callable[[ThreadIndex, Sequence[Row]], list[Row]]
+"""Returns some checkpoints, and those that are needed to load them."""
+
+
+async def without_superseded(thread: ThreadIndex, window: ThreadWindow[Any]) -> ThreadIndex:
+    """Return a thread as it was before its superseded turns. If it has none, that is the same object."""
+    first_superseded = None
+    for turn in reversed(thread.turns):
+        if not await window.is_superseded(turn.turn_position):
+            break
+        first_superseded = turn
+    if not first_superseded:
+        return thread
+    # What precedes the oldest turn is left over from summarized ones, which the rewind may reach as well.
+    rows = [] if first_superseded is thread.turns[0] else thread.before(first_superseded)
+    return ThreadIndex(thread.pieces, rows)
+
+
+def without_summarized(thread: ThreadIndex, window: ThreadWindow[Any], with_ancestors: WithAncestors) -> ThreadIndex:
+    """Return a thread without the turns that the history no longer has, except for the state that they have left."""
+    gone = [index for index, turn in enumerate(thread.turns) if not window.keeps(turn.turn_position)]
+    if len(gone) < 2:
+        return thread
+    later_turns = thread.turns[gone[-1] + 1 :]
+    old = ThreadIndex(thread.pieces, thread.before(later_turns[0])) if later_turns else thread
+    base = old.latest.get("")
+    first_turn = old.turn_of(base) if base else None
+    if not first_turn or first_turn is thread.turns[0]:
+        return thread
+    # A namespace with a colon belongs to one call of a subgraph. The others keep their state between calls.
+    lasting = [row for namespace, row in old.latest.items() if ":" not in namespace]
+    needed = {(row.namespace, row.id) for row in with_ancestors(old, lasting)}
+    earlier = [
+        row for row in thread.before(first_turn) if row.kind == "transcript" or (row.namespace, row.id) in needed
+    ]
+    return ThreadIndex(thread.pieces, [*earlier, first_turn, *thread.since(first_turn)])
+
+
+def turn_rows(position: int, *, stored: ThreadIndex, kept: ThreadIndex) -> list[Row]:
+    """Return the row that begins a turn, unless that turn has begun.
+
+    Args:
+        stored: The thread as the turn has found it.
+        kept: What the turn keeps of that.
+    """
+    if kept.turns and kept.turns[-1].turn_position == position:
+        return []
+    start: TurnStart = "continued"
+    if "" not in kept.latest:
+        is_rewound = len(kept.turns) < len(stored.turns)
+        had_state = is_rewound and stored.turns[len(kept.turns)].turn_start != "empty"
+        is_still_lost = bool(kept.turns) and kept.turns[-1].turn_start == "lost"
+        start = "lost" if had_state or is_still_lost else "empty"
+    return [Row("turn", namespace="", id=str(position), info=[start], refs={})]
