@@ -98,13 +98,13 @@ def _batches(turns: Sequence[Turn], tokens_max: int) -> Iterator[list[Turn]]:
     batch: list[Turn] = []
     tokens = 0
     for turn in turns:
-        if batch and tokens + turn.tokens > tokens_max:
+        if tokens and tokens + turn.tokens > tokens_max:
             yield batch
             batch = []
             tokens = 0
         batch.append(turn)
         tokens += turn.tokens
-    if batch:
+    if tokens:  # Without any, it has only events such as a reset.
         yield batch
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, estimate_tokens
+from worker_agent.runtime.llm.messages import TOKEN_BYTES_TYPICAL, PromptSize
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
 
@@ -55,9 +55,9 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         CallRefused: A limit or a number of replies is not a positive integer. Servers read those in different ways.
     """
     operation = OPERATIONS[api]
-    prompt = [body.get(name) for name in (*_CONTENT, *_DEFINITIONS)]
-    input_tokens = estimate_tokens(prompt, TOKEN_BYTES_TYPICAL)
-    input_tokens_max = estimate_tokens(prompt)
+    prompt = PromptSize([body.get(name) for name in (*_CONTENT, *_DEFINITIONS)])
+    input_tokens = prompt.tokens(TOKEN_BYTES_TYPICAL)
+    input_tokens_max = prompt.tokens()
     limit = max(_count(body, name) for name in LIMIT_NAMES) or reply_tokens
     replies = max(1, _count(body, "n"), _count(body, "best_of"))
     units: dict[str, float] = {}

@@ -85,17 +85,34 @@ def estimate_tokens(value: object, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> i
         value: A string or a JSON value.
         token_bytes: The assumed bytes per token.
     """
-    match value:
-        case None:
-            return 0
-        case {"type": kind, **rest} if kind in ATTACHMENT_TYPES and "role" not in rest:
-            return ATTACHMENT_TOKENS
-        case Mapping():
-            shown = [item for name, item in value.items() if name != PRIVATE_FIELD]
-            return FRAMING_TOKENS + estimate_tokens(shown, token_bytes)
-        case list() | tuple():
-            return sum(estimate_tokens(item, token_bytes) for item in value)
-    return math.ceil(len(str(value).encode(errors="replace")) / token_bytes)
+    return PromptSize(value).tokens(token_bytes)
+
+
+class PromptSize:
+    """Measures a text or a JSON value once, for any number of estimates. Every call does so with its whole history."""
+
+    def __init__(self, value: object) -> None:
+        self._fixed_tokens = 0
+        self._texts_bytes: list[int] = []
+        pending = [value]
+        while pending:
+            item = pending.pop()
+            if isinstance(item, str):
+                self._texts_bytes.append(len(item) if item.isascii() else len(item.encode(errors="replace")))
+            elif isinstance(item, (list, tuple)):
+                pending += item
+            elif isinstance(item, (dict, Mapping)):  # The first is much quicker to check.
+                if item.get("type") in ATTACHMENT_TYPES and "role" not in item:
+                    self._fixed_tokens += ATTACHMENT_TOKENS
+                else:
+                    self._fixed_tokens += FRAMING_TOKENS
+                    pending += [each for name, each in item.items() if name != PRIVATE_FIELD]
+            elif item is not None:
+                pending.append(str(item))
+
+    def tokens(self, token_bytes: int = TOKEN_BYTES_CAUTIOUS) -> int:
+        """Return the estimate for an assumed number of bytes per token."""
+        return self._fixed_tokens + sum([math.ceil(each / token_bytes) for each in self._texts_bytes])
 
 
 def trim_history(messages: Sequence[Message], tokens_max: int) -> list[Message]:

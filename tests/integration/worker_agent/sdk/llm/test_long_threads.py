@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import mean
+from statistics import median
 from typing import Any
 
 import httpx2
@@ -363,7 +363,9 @@ async def test_a_thousand_turns_stay_cached_and_cheap(name: str) -> None:
     usages = [each.usage for each in tester.model_calls]
     cached_share = sum(each.cached_tokens for each in usages) / sum(each.input_tokens for each in usages)
     # The history grows and shrinks about every 75 turns, so single turns say little.
-    tenth, second_hundred, last_hundred = mean(cpu_ms[5:15]), mean(cpu_ms[100:250]), mean(cpu_ms[-150:])
-    logging.warning("cached: %.3f; CPU ms: %.1f, %.1f, %.1f", cached_share, tenth, second_hundred, last_hundred)
+    tenth_ms = median(cpu_ms[5:15])
+    early_ms = median(cpu_ms[100:250])
+    late_ms = median(cpu_ms[-150:])
+    logging.warning("cached: %.3f; CPU ms: %.1f, %.1f, %.1f", cached_share, tenth_ms, early_ms, late_ms)
     assert cached_share >= 0.9
-    assert last_hundred <= 1.5 * second_hundred
+    assert late_ms <= 1.5 * early_ms

@@ -45,3 +45,14 @@ def test_an_instance_may_not_claim_an_unlisted_or_reserved_name() -> None:
     for name, pool in (("free", "a"), ("chat", "b")):
         with pytest.raises(Forbidden, match=f"tasks.pools.{pool}.names"):
             register(name, pool)
+
+
+def test_a_summary_task_is_allowed_wherever_its_own_task_is() -> None:
+    def register(pool: str) -> None:
+        settings = TaskSettings(pools=(PoolSettings(name="a", names=("chat",)),))
+        task = TaskDefinition(name="summaries.chat", pool=pool, traits={"summarizes_threads": True})
+        require_names(RegisterAppRequest(tasks=[task]), {}, settings)
+
+    register("a")
+    with pytest.raises(Forbidden, match="may not register"):
+        register("b")
