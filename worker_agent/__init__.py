@@ -16,6 +16,7 @@ __all__ = [
     "CoordinatorError",
     "File",
     "Forbidden",
+    "FrontEnd",
     "InvalidArguments",
     "InvalidRequest",
     "InvalidSchedule",
@@ -114,6 +115,7 @@ if TYPE_CHECKING:
     from worker_agent.sdk.adapter import Adapter
     from worker_agent.sdk.app import App
     from worker_agent.sdk.context import BlockingContext, Context, Selected, current_context
+    from worker_agent.sdk.front_end import FrontEnd
     from worker_agent.sdk.steps import Step
     from worker_agent.sdk.threads import Thread
     from worker_agent.sdk.workspace import BlockingWorkspace, RunResult, SandboxEnded, Workspace
@@ -124,6 +126,7 @@ else:
         "worker_agent.runtime.llm.errors": ("ModelError",),
         "worker_agent.residents.api": ("Resident", "ResidentSetup"),
         "worker_agent.sdk.threads": ("File", "Thread"),
+        "worker_agent.sdk.front_end": ("FrontEnd",),
         "worker_agent.sdk.adapter": ("Adapter",),
         "worker_agent.cron.run_python": ("LaunchContext",),
         "coordinator.client": ("Retraction", "connect", "connect_async"),

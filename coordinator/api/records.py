@@ -2611,6 +2611,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
     outlasts_messages: bool = False
     """On "approval": a later message does not withdraw it."""
+    is_front_end_call: bool = False
+    """On "approval": the user's page is to run the tool call, and the answer is its result."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

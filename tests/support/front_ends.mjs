@@ -6,6 +6,8 @@ const require = createRequire(`${process.argv[2]}/`);
 const { HttpAgent } = require("@ag-ui/client");
 const ai = require("ai");
 
+const NO_PARAMETERS = { type: "object", properties: {} };
+
 class Client {
   pending = 0;
   outcome = "";
@@ -53,6 +55,35 @@ class AgUi extends Client {
     return this.agent.runAgent({ resume });
   }
 
+  // As assistant-ui does it: the message gets a new id.
+  edit(text, index) {
+    const edited = this.messages.filter((each) => each.role === "user")[index];
+    this.agent.setMessages(this.messages.slice(0, this.messages.indexOf(edited)));
+    return this.send(text);
+  }
+
+  regenerate() {
+    this.agent.setMessages(this.messages.slice(0, this.messages.findLastIndex((each) => each.role === "user") + 1));
+    return this.agent.runAgent();
+  }
+
+  correct(text) {
+    const resume = this.agent.pendingInterrupts.map(({ id }) => ({ interruptId: id, status: "cancelled" }));
+    this.agent.addMessage({ id: crypto.randomUUID(), role: "user", content: text });
+    return this.agent.runAgent({ resume });
+  }
+
+  // Like CopilotKit, this runs all calls that have no result, and then continues.
+  async sendWithPage(text) {
+    const page = { context: [{ description: "cart", value: "two pears" }], tools: [{ name: "paint", description: "", parameters: NO_PARAMETERS }] };
+    this.agent.addMessage({ id: crypto.randomUUID(), role: "user", content: text });
+    const { newMessages } = await this.agent.runAgent(page);
+    for (const call of newMessages.flatMap((each) => each.toolCalls ?? [])) {
+      this.agent.addMessage({ id: crypto.randomUUID(), role: "tool", toolCallId: call.id, content: "painted" });
+    }
+    await this.agent.runAgent(page);
+  }
+
   reload() { return this.agent.runAgent(); }
   drop() { this.agent.abortRun(); }
 }
@@ -63,9 +94,13 @@ class AiSdk extends Client {
     this.api = `GATEWAY/v1/ai-sdk/${task}`;
     this.chat = new (class extends ai.AbstractChat {})({
       id,
-      transport: new ai.DefaultChatTransport({ api: this.api, headers: this.headers, fetch: this.fetch }),
-      sendAutomaticallyWhen: ai.lastAssistantMessageIsCompleteWithApprovalResponses,
-      onToolCall: () => { throw new Error("the client was asked to run a tool"); },
+      transport: new ai.DefaultChatTransport({ api: this.api, headers: this.headers, fetch: this.fetch, body: () => this.page }),
+      sendAutomaticallyWhen: (chat) =>
+        ai.lastAssistantMessageIsCompleteWithApprovalResponses(chat) || ai.lastAssistantMessageIsCompleteWithToolCalls(chat),
+      onToolCall: ({ toolCall: { toolName, toolCallId } }) => {
+        if (toolName !== "paint") throw new Error("the client was asked to run the agent's tool");
+        this.chat.addToolOutput({ toolCallId, output: "painted" });
+      },
       onFinish: ({ finishReason, message }) => {
         this.outcome = { stop: "success", "tool-calls": "interrupt" }[finishReason] ?? message.metadata?.state ?? "";
         if (this.chat.error) this.outcome = `error: ${this.chat.error.message}`;
@@ -110,7 +145,19 @@ class AiSdk extends Client {
 
   resume() { return this.chat.resumeStream(); }
   regenerate() { return this.chat.regenerate(); }
-  edit(text) { return this.chat.sendMessage({ text, messageId: this.messages[0].id }); }
+  edit(text, index) { return this.chat.sendMessage({ text, messageId: this.messages.filter((each) => each.role === "user")[index].id }); }
+  correct(text) { return this.send(text); }
+
+  // The client holds the answer back until the next message, as it does while another call has no result.
+  holdYes() {
+    for (const part of this.asked) Object.assign(part, { state: "approval-responded", approval: { ...part.approval, approved: true } });
+  }
+
+  sendWithPage(text) {
+    this.page = { context: { cart: "two pears" }, tools: { paint: { parameters: NO_PARAMETERS } } };
+    return this.send(text);
+  }
+
   drop() { return this.chat.stop(); }
 }
 

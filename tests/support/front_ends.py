@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,12 +16,14 @@ from uuid import uuid4
 from tests.support.servers.programs import require_program
 from tests.support.threads import User
 from tests.support.waiting import wait_until
-from tools.dev.environment import cache_directory, create_once, run
+from tools.dev.environment import ROOT, cache_directory, create_once, run
 from tools.dev.openclaw import NODE
 
 AG_UI_VERSION, AI_VERSION = "1.0.5", "7.1.5"
 BUNDLE = "ag-ui.js"
 """AG-UI's client as one module for a browser."""
+PAGES = ROOT / "worker_agent" / "examples" / "front_ends"
+_FONTS = [f"--loader:.{suffix}=file" for suffix in ("woff2", "woff", "ttf")]
 
 
 def install_clients() -> Path:
@@ -35,6 +39,28 @@ def install_clients() -> Path:
 
     create_once(directory, create)
     return directory
+
+
+def bundle_pages(directory: Path) -> None:
+    """Bundle each example page into a subdirectory with its name."""
+    path = {"PATH": f"{require_program(NODE).parent}{os.pathsep}{os.environ['PATH']}"}
+    manifest = (PAGES / "package.json").read_bytes()
+    packages = cache_directory() / f"npm-pages-{hashlib.sha256(manifest).hexdigest()[:12]}"
+
+    def create() -> None:
+        packages.mkdir()
+        (packages / "package.json").write_bytes(manifest)
+        command = ["npm", "install", f"--prefix={packages}", "--ignore-scripts", "--legacy-peer-deps"]
+        run(command, "installing the pages' packages", path)
+
+    create_once(packages, create)
+    modules = packages / "node_modules"
+    options = ["--bundle", "--format=esm", "--jsx=automatic", "--splitting", "--entry-names=page"]
+    for source in PAGES.glob("*.jsx"):
+        output = directory / source.stem
+        command = [f"{modules}/.bin/esbuild", str(source), *options, *_FONTS, f"--outdir={output}"]
+        run(command, "bundling", path | {"NODE_PATH": str(modules)})
+        shutil.copy(PAGES / "index.html", output)
 
 
 @contextmanager

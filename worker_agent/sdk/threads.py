@@ -104,6 +104,7 @@ class UserApprovals(NamedTuple):
     """By signal."""
     calls: Sequence[ToolCall] = ()
     outlasts_messages: bool = False
+    is_front_end_call: bool = False
 
     def opened(self) -> list[JournalEntry]:
         lines = [
@@ -118,6 +119,7 @@ class UserApprovals(NamedTuple):
                 signal=name,
                 text=prompt[:SHOWN_CHARS_MAX],
                 outlasts_messages=self.outlasts_messages,
+                is_front_end_call=self.is_front_end_call,
             )
             for name, prompt in self.prompts.items()
         ]

@@ -51,6 +51,7 @@ class ThreadEvent(_message.Message):
     TOOL_NAMES_FIELD_NUMBER: _builtins.int
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
+    IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
@@ -110,6 +111,8 @@ class ThreadEvent(_message.Message):
     """On "answer" and "tool": a later message has withdrawn the approval, so what it asked for did not run."""
     outlasts_messages: _builtins.bool
     """On "approval": a later message does not withdraw it."""
+    is_front_end_call: _builtins.bool
+    """On "approval": the user's page is to run the tool call, and the answer is its result."""
     @_builtins.property
     def tool_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolCall]:
         """The calls of an assistant's message, or the one that an approval is for."""
@@ -156,10 +159,11 @@ class ThreadEvent(_message.Message):
         tool_names: _abc.Iterable[_builtins.str] | None = ...,
         is_withdrawn: _builtins.bool = ...,
         outlasts_messages: _builtins.bool = ...,
+        is_front_end_call: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

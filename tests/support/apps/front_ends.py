@@ -1,15 +1,19 @@
 """The app of `threads`, with the turns that are hard to render."""
 
 import asyncio
+import json
+from typing import Any
 from uuid import uuid4
 
 from tests.support.apps.threads import app
 from tests.support.servers.visits import visit
-from worker_agent import Context
+from worker_agent import Context, FrontEnd
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.threads import ToolCall
 
 __all__ = ["app"]
+
+PAY = {"type": "function", "function": {"name": "pay", "parameters": {"type": "object", "properties": {}}}}
 
 
 @app.task(serial="thread")
@@ -48,6 +52,24 @@ async def pair(ctx: Context, message: str) -> str:
     asked = (Adapter(ctx).approval(name, [ToolCall(f"call_{name}", name, '{"n": 1}')]) for name in ("pay", "ship"))
     with Adapter(ctx).acting_for_handler():
         return str([each and each.value for each in await asyncio.gather(*asked)])
+
+
+@app.task(serial="thread")
+async def shop(ctx: Context, messages: list[dict[str, Any]], front_end: FrontEnd | None = None) -> str:
+    """Let the model use the page's context and tools. Its own tool `pay` needs an approval, and visits its `place`."""
+    front_end = front_end or FrontEnd()
+    messages[-1:-1] = front_end.messages()
+    while (reply := await ctx.llm.chat(messages, tools=[PAY, *front_end.tools], stream=True)).tool_calls:
+        messages.append(reply.message)
+        for call in reply.tool_calls:
+            if call["function"]["name"] != "pay":
+                messages.append(await front_end.call(ctx, call))
+                continue
+            is_allowed = await ctx.wait_for("pay", senders="user", prompt="Pay?") is True
+            if is_allowed:
+                await ctx.step("pay", visit, json.loads(call["function"]["arguments"])["place"])
+            messages.append({"role": "tool", "tool_call_id": call["id"], "content": "paid" if is_allowed else "denied"})
+    return reply.text
 
 
 @app.task(serial="thread")

@@ -20,7 +20,7 @@ _ALLOWED = (
 )
 _EXPOSED = (
     "Location, Mcp-Session-Id, Retry-After, WWW-Authenticate, X-Ignored-Parameters, X-Instance-Id, X-Request-Id, "
-    "X-Should-Retry"
+    "X-Should-Retry, X-Thread-Position"
 )
 
 

@@ -137,7 +137,6 @@ def test_few_samples_are_not_run() -> None:
     assert exempt == {
         "README.md": 1,
         "frameworks/openclaw.md": 1,
-        "calling/front-ends.md": 1,
         "deploy/machines.md": 1,
         "deploy/windows.md": 2,
     }

@@ -23,6 +23,7 @@ from tests.support.threads import Chats, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.openclaw import NODE
 from worker_agent import examples
+from worker_agent.tasks.gateway.front_ends.intents import STALE
 
 pytestmark = pytest.mark.full
 PROTOCOLS = ("ag-ui", "ai-sdk")
@@ -125,6 +126,8 @@ def test_an_attachment_reaches_the_model_once(open_tab: Open, chats: Chats) -> N
     tab.do("reload")
     check(tab, "user look", "file image/png", "assistant 1: look")
     assert "/v1/threads/a/attachments/1/0" in str(tab.state["messages"])
+    assert tab.do("regenerate") == "success"
+    assert "base64,cG5n" in str(chats.model.requests[-1])
 
 
 def test_a_reload_in_mid_stream_joins_the_turn(open_tab: Open, chats: Chats) -> None:
@@ -210,13 +213,67 @@ def test_a_taken_message_gets_the_approval_and_the_reply_of_its_taker(open_tab: 
     check(tab, f"user {place}", "user and this", "assistant 2 messages: False")
 
 
-def test_a_new_message_withdraws_an_open_approval(open_tab: Open) -> None:
+def test_a_new_message_withdraws_an_approval(open_tab: Open, chats: Chats) -> None:
+    """Neither a Yes that the client has held back, nor one from another tab, lets the call run."""
     start_approval(tab := open_tab("agent"))
     other = tab.another()
-    assert other.do("send", "hi") == "success"
-    assert other.transcript()[-1] == "assistant 2: hi"
-    tab.do("answer", YES)
-    assert [each.is_withdrawn for each in tab.user.events("a") if each.type == "answer"] == [True]
+    other.do("reload")
+    if tab.protocol == "ai-sdk":
+        tab.do("holdYes")
+    assert tab.do("correct", "thanks") == "success"
+    assert other.do("answer", YES) == "cancelled"
+    assert "send" not in chats.model.visits(tab.user.name)
+    tab.do("reload")
+    assert "withdrawn" in str(tab.state["messages"]).lower()
+    assert tab.state["approvals"] == []
+
+
+def test_edit_regenerate_and_retry(open_tab: Open, chats: Chats) -> None:
+    """The model gets what the page shows, and a reload shows nothing that is superseded."""
+    tab = open_tab("chat")
+    for text in "hi", "my salary is 90k", "more":
+        tab.do("send", text)
+    assert tab.do("edit", "no comment", 1) == "success"
+    assert "90k" not in str(chats.model.requests[-1])
+    assert tab.do("regenerate") == "success"
+    assert [each.type for each in tab.user.events("a")].count("rewind") == 2
+    check(tab, "user hi", "assistant 1: hi", "user no comment", "assistant 2: no comment")
+    assert tab.do("edit", "hello", 0) == "success"
+    check(tab, "user hello", "assistant 1: hello")
+
+    tab = open_tab("echo")
+    assert tab.do("send", "refuse") == tab.do("regenerate") == "error: Your plan does not include that."
+    assert [each.type for each in tab.user.events("a")] == ["user", "end", "rewind", "user", "end"]
+
+
+def test_a_stale_tab_loses_nothing(open_tab: Open) -> None:
+    tab = open_tab("chat")
+    tab.do("send", "hi")
+    sending, regenerating = tab.another(), tab.another()
+    sending.do("reload")
+    regenerating.do("reload")
+    tab.do("send", "more")
+    assert sending.do("send", "mine") == f"error: {STALE}"
+    assert sending.transcript()[-1] == "user mine"
+    regenerating.do("regenerate")
+    check(tab, "user hi", "assistant 1: hi", "user more", "assistant 2: more")
+
+
+def test_the_page_gives_its_context_and_runs_its_tools(open_tab: Open, chats: Chats) -> None:
+    """Their results start no turn. A task that does not ask for the page gets nothing of it."""
+    tab = open_tab("shop")
+    prompt = script(tab.user.name, [call("paint", place="wall"), call("paint", place="door")], "finished")
+    assert tab.do("sendWithPage", prompt) == "success"
+    request = chats.model.requests[-1]
+    assert [each["function"]["name"] for each in request["tools"]] == ["pay", "paint"]
+    assert [each["role"] for each in request["messages"] if "two pears" in str(each)] == ["user"]
+    assert [each["content"] for each in request["messages"][-2:]] == ["painted", "painted"]
+    assert tab.transcript().count("tool painted") == 2
+    assert [each.type for each in tab.user.events("a")].count("user") == 1
+    check(tab, *tab.transcript()[:-1], "assistant finished")
+
+    assert open_tab("chat").do("sendWithPage", "hi") == "success"
+    assert "pears" not in str(chats.model.requests[-1])
 
 
 def test_ag_ui_corrects_the_clients_copy_and_posts_a_message_once(chats: Chats, node: subprocess.Popen[str]) -> None:
@@ -238,15 +295,13 @@ def test_ag_ui_corrects_the_clients_copy_and_posts_a_message_once(chats: Chats, 
     user.request("POST", "/v1/threads/a/stop")
 
 
-def test_the_ai_sdk_cannot_rewrite_a_thread(chats: Chats, node: subprocess.Popen[str]) -> None:
+def test_the_ai_sdk_gets_no_stream_without_a_turn(chats: Chats, node: subprocess.Popen[str]) -> None:
     tab = Tab(node, "ai-sdk", user := chats.user(), "echo")
     assert user.request("GET", "/v1/ai-sdk/echo/a/stream").status_code == 204
     tab.do("send", "hi")
     assert user.request("GET", "/v1/ai-sdk/echo/a/stream").status_code == 204
     body = {"id": "a", "messages": tab.state["messages"]}
-    assert "tools cannot run in the client" in user.request("POST", "/v1/ai-sdk/echo", json=body).text
-    assert "cannot be regenerated" in tab.do("regenerate")
-    assert "cannot be edited" in tab.do("edit", "other")
+    assert "send a user's message" in user.request("POST", "/v1/ai-sdk/echo", json=body).text
     assert len(user.events("a")) == 3
 
 

@@ -9,18 +9,22 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.drafts import Drafts
+from coordinator.features.threads.spans import REWIND_TYPES
 from worker_agent.tasks.gateway.bodies import FileSource
-from worker_agent.tasks.gateway.front_ends.runs import Message
+from worker_agent.tasks.gateway.front_ends import pages
+from worker_agent.tasks.gateway.front_ends.intents import Copy, Message
 from worker_agent.tasks.gateway.threads import attachment_url
 
 if TYPE_CHECKING:
-    from ag_ui.core import RunAgentInput
+    from ag_ui.core import RunAgentInput, UserMessage
 
 Json = dict[str, Any]
 
+POSITION_KEY = "threadPosition"
+"""Where the client's `state` says how much of which thread it has seen."""
 _APPROVAL_SCHEMA = {
     "type": "object",
     "properties": {"approved": {"type": "boolean"}, "reason": {"type": "string"}},
@@ -28,11 +32,42 @@ _APPROVAL_SCHEMA = {
 }
 
 
-def last_message(body: RunAgentInput) -> Message | None:
-    """Return the message that ends the conversation, if it is the user's. Raises InvalidRequest."""
-    last = next((each for each in reversed(body.messages) if each.role in ("user", "assistant", "tool")), None)
-    if last is None or last.role != "user":
+def read_copy(body: RunAgentInput, thread: Thread) -> Copy | None:
+    """Return the client's copy of a thread, unless it has no message of the user. Raises InvalidRequest."""
+    asked: list[UserMessage] = []
+    reply_ids: list[str] = []
+    for each in body.messages:
+        if each.role == "user":
+            asked.append(each)
+            reply_ids = []
+        elif each.role in ("assistant", "tool"):
+            reply_ids.append(each.id)
+    if not asked:
         return None
+    return Copy(
+        message=_message(asked[-1]),
+        earlier_ids=[each.id for each in asked[:-1]],
+        reply_ids=reply_ids,
+        seen=_seen(body.state, thread),
+        action="send" if body.resume else None,
+    )
+
+
+def _seen(state: object, thread: Thread) -> int | None:
+    """Return the position in a client's state. A client may keep its state when it changes to another thread."""
+    mark = state.get(POSITION_KEY) if isinstance(state, dict) else None
+    if not isinstance(mark, dict) or mark.get("thread") != _identity(thread):
+        return None
+    position = mark.get("position")
+    return position if isinstance(position, int) else None
+
+
+def _identity(thread: Thread) -> str:
+    """Return what tells a thread from all others, including a deleted one with its id."""
+    return f"{thread.id}/{thread.created_unix_ms}"
+
+
+def _message(last: UserMessage) -> Message:
     if isinstance(last.content, str):
         return Message(last.id, last.content, [])
     files = []
@@ -48,12 +83,43 @@ def last_message(body: RunAgentInput) -> Message | None:
     return Message(last.id, "\n".join(part.text for part in last.content if part.type == "text"), files)
 
 
-def answers(body: RunAgentInput) -> dict[str, object]:
-    """Return the answers to interrupts, by their ids."""
-    return {
-        each.interrupt_id: each.status == "resolved" and (True if each.payload is None else each.payload)
-        for each in body.resume or ()
-    }
+def answers(body: RunAgentInput, *, has_new_message: bool = False) -> dict[str, object]:
+    """Return the answers to interrupts, by their ids.
+
+    A client must cancel its interrupts to send a message. That is no answer, because the message withdraws them.
+    """
+    given: dict[str, object] = {}
+    for each in body.resume or ():
+        if each.status == "resolved":
+            given[each.interrupt_id] = True if each.payload is None else each.payload
+        elif not has_new_message:
+            given[each.interrupt_id] = False
+    return given
+
+
+def tool_results(body: RunAgentInput) -> dict[str, str]:
+    """Return the results that the client has for the assistant's last message, by their calls' ids."""
+    results: dict[str, str] = {}
+    for each in reversed(body.messages):
+        if each.role == "assistant" and each.tool_calls:
+            break
+        if each.role == "tool":
+            content = each.content
+            text = content if isinstance(content, str) else "\n".join(p.text for p in content if p.type == "text")
+            results[each.tool_call_id] = pages.tool_result(text, each.error)
+    return results
+
+
+def page(body: RunAgentInput) -> Json:
+    """Return what the page says about itself. Raises PayloadTooLarge."""
+    context = [{"description": each.description, "value": each.value} for each in body.context or ()]
+    texts = [each.content for each in body.messages if each.role == "system" or each.role == "developer"]
+    context += map(pages.instructions, texts)
+    state = body.state
+    if isinstance(state, dict):
+        state = {key: value for key, value in state.items() if key != POSITION_KEY}
+    tools = [pages.tool_definition(each.name, each.description, each.parameters) for each in body.tools or ()]
+    return pages.page_argument(context=context, state=state, tools=tools)
 
 
 def error_event(message: str, code: str) -> Json:
@@ -66,6 +132,10 @@ class Renderer:
 
     def __init__(self, body: RunAgentInput) -> None:
         self.is_stale = False
+        self.position = 0
+        """Up to which the client has the thread."""
+        self._state = body.state
+        self._last_asked = next((each for each in reversed(body.messages) if each.role == "user"), None)
         self._run = {"threadId": body.thread_id, "runId": body.run_id}
         own = [each for each in body.messages if each.role not in ("system", "developer", "activity")]
         self._copy = [(each.id, "" if each.role == "user" else each.content or "") for each in own]
@@ -80,14 +150,32 @@ class Renderer:
         """Return the first event."""
         return {"type": "RUN_STARTED", **self._run, "protocolVersion": "1.0"}
 
-    def has(self, events: Sequence[ThreadEvent]) -> bool:
+    def has(self, events: Sequence[ThreadEvent], *, has_earlier: bool) -> bool:
         """Return whether the client's messages end with those of a thread's last events."""
         stored = [(e["id"], "" if e["role"] == "user" else e.get("content", "")) for e in self._messages(events)]
-        return bool(stored) and stored == (self._copy if events[0].position == 1 else self._copy[-len(stored) :])
+        return bool(stored) and stored == (self._copy[-len(stored) :] if has_earlier else self._copy)
 
-    def snapshot(self, events: Sequence[ThreadEvent]) -> list[Json]:
-        """Replace the client's messages with those of some events. Drafts start again."""
+    def mark(self, thread: Thread) -> list[Json]:
+        """Return the events that store `position` in the client's state. They leave the page's own state as it is."""
+        if not thread.id:
+            return []
+        value = {"thread": _identity(thread), "position": self.position}
+        if self._state is None:
+            self._state = {}
+            return [{"type": "STATE_SNAPSHOT", "snapshot": {POSITION_KEY: value}}]
+        if isinstance(self._state, dict):
+            return [{"type": "STATE_DELTA", "delta": [{"op": "add", "path": f"/{POSITION_KEY}", "value": value}]}]
+        return []
+
+    def snapshot(self, events: Sequence[ThreadEvent], *, keeps_unsent: bool = False) -> list[Json]:
+        """Replace the client's messages with those of some events. Drafts start again.
+
+        With `keeps_unsent`, the user's last message stays at the end, so that they can send it again.
+        """
         messages = self._messages(events)
+        unsent = self._last_asked
+        if keeps_unsent and unsent and all(each["id"] != unsent.id for each in messages):
+            messages.append(unsent.model_dump(mode="json", by_alias=True, exclude_none=True))
         if self._reasoning_id and not any(each["role"] == "reasoning" for each in messages):
             # The client keeps its reasoning messages unless a snapshot has one.
             messages.append({"id": self._reasoning_id, "role": "reasoning", "content": ""})
@@ -104,10 +192,13 @@ class Renderer:
         """Return what the next events and drafts add, up to one that makes the renderer stale."""
         out: list[Json] = []
         for event in events:
+            if event.superseded_by:
+                continue
             additions = self._drafts.add(event)
-            if event.type == "user" or any(each.is_replacement for each in additions):
+            if event.type in ("user", *REWIND_TYPES) or any(each.is_replacement for each in additions):
                 self.is_stale = True
                 break
+            self.position = max(self.position, event.position)
             for message_id, text, reasoning, _ in additions:
                 if reasoning:
                     self._add_reasoning(out, _reasoning_id(message_id), reasoning)
@@ -130,8 +221,11 @@ class Renderer:
         """Return the last events, given the approvals that the run waits for, and how its turn has ended."""
         out = self._close(*self._open)
         outcome: Json = {"type": "success"}
-        if approvals:
-            outcome = {"type": "interrupt", "interrupts": list(map(_interrupt, approvals))}
+        questions = [each for each in approvals if not each.is_front_end_call]
+        if questions:
+            outcome = {"type": "interrupt", "interrupts": list(map(_interrupt, questions))}
+        elif approvals:
+            outcome["pendingToolCallIds"] = [each.tool_calls[0].id for each in approvals]
         elif end and end.state == "cancelled":
             outcome = {"type": "cancelled"}
         elif end and end.state != "succeeded":
@@ -192,7 +286,7 @@ def _present(**fields: object) -> Json:
 
 
 def _result(event: ThreadEvent) -> Json:
-    marked = _present(metadata=_present(isError=event.is_error))
+    marked = _present(metadata=_present(isError=event.is_error, isWithdrawn=event.is_withdrawn))
     return {"role": "tool", "toolCallId": event.tool_call_id, "content": event.text, **marked}
 
 

@@ -7,23 +7,29 @@ approvals only for tool calls, so any other wait is a call of the tool QUESTION_
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
 from pydantic import BaseModel, Field
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ToolCall
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.threads.drafts import Addition, Drafts
 from coordinator.features.threads.history import OUTCOME_UNKNOWN
 from worker_agent.tasks.gateway.bodies import FileSource
-from worker_agent.tasks.gateway.front_ends.runs import Message
+from worker_agent.tasks.gateway.front_ends import pages
+from worker_agent.tasks.gateway.front_ends.intents import Action, Copy, Message
 from worker_agent.tasks.gateway.threads import attachment_url
 
 Json = dict[str, Any]
 
 HEADERS = {"X-Vercel-AI-UI-Message-Stream": "v1"}
+POSITION_HEADER = "X-Thread-Position"
+"""Says how much of the thread a response shows. A client may send it back as `seen`."""
 QUESTION_TOOL = "ask_user"
+REPLY_CHANGED = "This reply has changed. Reload the conversation to see it."
+WITHDRAWN = "Withdrawn by a later message."
 
 
 class _Approval(BaseModel):
@@ -41,6 +47,14 @@ class _Part(BaseModel):
     tool_call_id: str = Field("", alias="toolCallId")
     state: str = ""
     approval: _Approval | None = None
+    provider_executed: bool | None = Field(None, alias="providerExecuted")
+    output: Any = None
+    error_text: str | None = Field(None, alias="errorText")
+
+    @property
+    def is_page_result(self) -> bool:
+        """Whether it is a call that the page has run itself."""
+        return self.state in ("output-available", "output-error") and not self.provider_executed
 
 
 class UIMessage(BaseModel):
@@ -57,6 +71,16 @@ class UIMessage(BaseModel):
         ]
         return Message(self.id, "\n".join(each.text for each in self.parts if each.type == "text"), files)
 
+    def answers(self) -> dict[str, object]:
+        """Return the answers to a reply's approvals, by their ids."""
+        given = [each.approval for each in self.parts if each.state == "approval-responded"]
+        return {each.id: {"approved": each.approved, "reason": each.reason} for each in given if each}
+
+    def tool_results(self) -> dict[str, str]:
+        """Return the results of the calls that the page has run, by their ids."""
+        finished = [each for each in self.parts if each.is_page_result]
+        return {each.tool_call_id: pages.tool_result(each.output, each.error_text) for each in finished}
+
 
 class ChatBody(BaseModel):
     """What `DefaultChatTransport` sends."""
@@ -65,16 +89,42 @@ class ChatBody(BaseModel):
     messages: list[UIMessage] = Field(min_length=1)
     trigger: Literal["submit-message", "regenerate-message"] = "submit-message"
     message_id: str | None = Field(None, alias="messageId")
+    seen: int | None = None
+    # The transport's `body` adds these. assistant-ui sends the last two.
+    context: Any = None
+    system: Any = None
+    tools: Any = None
 
     def subject(self) -> UIMessage:
         """Return the user's message to post, or the assistant's message to continue."""
         named = (each for each in self.messages if each.id == self.message_id)
         return next(named, self.messages[-1])
 
-    def answers(self) -> dict[str, object]:
-        """Return the answers to approvals, by their ids."""
-        given = [part.approval for each in self.messages for part in each.parts if part.state == "approval-responded"]
-        return {each.id: {"approved": each.approved, "reason": each.reason} for each in given if each}
+    def read_copy(self) -> Copy:
+        """Return the client's copy of the thread. The subject must be the user's."""
+        subject = self.subject()
+        earlier = takewhile(lambda each: each is not subject, self.messages)
+        action: Action
+        if self.trigger == "regenerate-message":
+            action = "regenerate" if self.message_id else "regenerate last"
+        else:
+            action = "edit" if self.message_id == subject.id else "send"
+        earlier_ids = [each.id for each in earlier if each.role == "user"]
+        return Copy(message=subject.posted(), earlier_ids=earlier_ids, seen=self.seen, action=action)
+
+    def page(self) -> Json:
+        """Return what the page says about itself. Raises InvalidRequest."""
+        context = list(self.context) if isinstance(self.context, list) else [self.context]
+        texts = [each.posted().text for each in self.messages if each.role == "system"]
+        context += [pages.instructions(text) for text in (self.system, *texts) if text]
+        offered = self.tools or {}
+        if not isinstance(offered, dict) or not all(isinstance(each, dict) for each in offered.values()):
+            raise InvalidRequest("invalid tools; send an object that maps each name to {description, parameters}")
+        tools = [
+            pages.tool_definition(name, each.get("description"), each.get("parameters"))
+            for name, each in offered.items()
+        ]
+        return pages.page_argument(context=[each for each in context if each is not None], state=None, tools=tools)
 
 
 def error_chunk(message: str, code: str = "") -> Json:
@@ -127,6 +177,8 @@ class ReplyRenderer:
         self._unanswered: set[str] = set()
         self._about_calls: set[str] = set()
         """The approvals of tool calls, for which only True is a yes."""
+        self._front_end_calls: dict[str, str] = {}
+        """The ids of the calls that the page is to run, by those of their approvals."""
         self._shown_calls = [each for each in shown if each.tool_call_id]
         self._shown_steps = _step_texts(shown)
         self._continued: set[str] = set()
@@ -152,10 +204,16 @@ class ReplyRenderer:
                 self._on_end(event)
         return self._take()
 
-    def finish(self, end: ThreadEvent | None) -> list[Json]:
-        """Return the last chunks, given the turn's end unless it waits for an approval."""
+    def finish(self, approvals: Sequence[ThreadEvent], end: ThreadEvent | None) -> list[Json]:
+        """Return the last chunks, given the approvals that the turn waits for, or else its end."""
         for message_id in list(self._open):
             self._close(message_id)
+        # Only now is it certain that a call has no result. Earlier, a replay would make the page run it again.
+        for approval in approvals:
+            if approval.is_front_end_call:
+                self._offer(approval.tool_calls[0], is_provider_executed=False)
+        if approvals:
+            end = None
         out = self._take()
         if self._step is not None:
             out.append({"type": "finish-step"})
@@ -189,7 +247,7 @@ class ReplyRenderer:
         message_id = addition.id
         if addition.is_replacement:
             if message_id != self._step or message_id in self._continued or self._open.keys() - {message_id}:
-                raise Refused(RefusalReason.PRECONDITION, "the reply has changed; load the messages again")
+                raise Refused(RefusalReason.PRECONDITION, REPLY_CHANGED)
             self._open.clear()
             self._out.append({"type": "reset-step"})
         for kind, delta in ("reasoning", addition.reasoning), ("text", addition.text):
@@ -222,14 +280,21 @@ class ReplyRenderer:
         if shown:  # The client has it already, so it gets no chunk.
             self._shown_calls.remove(shown)
             self._calls[call.id] = shown.model_dump(by_alias=True, exclude_none=True)
+            if shown.is_page_result:  # The client would send it for ever, unless `_settle` confirms or replaces it.
+                self._calls[call.id]["state"] = "input-available"
             return
         self._enter(step)
-        # `providerExecuted` keeps the client from running the tool itself.
-        fields = {"toolCallId": call.id, "input": _decode(call.arguments or "{}"), "providerExecuted": True}
+        fields = self._offer(call, is_provider_executed=True)
         part = {"type": f"tool-{call.name}", "state": "input-available", **fields}
         self._calls[call.id] = part
         self.message["parts"].append(part)
+
+    def _offer(self, call: ToolCall, *, is_provider_executed: bool) -> Json:
+        """Add the chunk with a call's input, and return its fields. The page runs a call that is not the provider's."""
+        arguments = _decode(call.arguments or "{}")
+        fields = {"toolCallId": call.id, "input": arguments, "providerExecuted": is_provider_executed}
         self._out.append({"type": "tool-input-available", "toolName": call.name, **fields})
+        return fields
 
     def _settle(self, part: Json, state: str, **fields: object) -> None:
         if not part["state"].startswith("output-"):
@@ -241,11 +306,17 @@ class ReplyRenderer:
         if part is None:
             return
         if is_error:
-            self._settle(part, "output-error", errorText=text)
+            self._settle(part, "output-error", errorText=text, providerExecuted=True)
         else:
-            self._settle(part, "output-available", output=_decode(text) if text.startswith(("{", "[")) else text)
+            output = _decode(text) if text.startswith(("{", "[")) else text
+            self._settle(part, "output-available", output=output, providerExecuted=True)
 
     def _on_approval(self, event: ThreadEvent) -> None:
+        if event.is_front_end_call:
+            if event.tool_calls[0].id not in self._calls:
+                self._add_call("", event.tool_calls[0])
+            self._front_end_calls[event.id] = event.tool_calls[0].id
+            return
         self._unanswered.add(event.id)
         if event.tool_calls:
             self._about_calls.add(event.id)
@@ -263,11 +334,15 @@ class ReplyRenderer:
 
     def _on_answer(self, event: ThreadEvent) -> None:
         self._unanswered.discard(event.approval_id)
+        if event.approval_id in self._front_end_calls and event.value:
+            self._on_result(self._front_end_calls[event.approval_id], str(_decode(event.value)), is_error=False)
         for part in self._calls.values():
             if _approval_id(part) != event.approval_id:
                 continue
             value = _decode(event.value or "false")
-            if event.approval_id in self._about_calls:
+            if event.is_withdrawn:
+                self._respond(part, is_approved=False, reason=WITHDRAWN)
+            elif event.approval_id in self._about_calls:
                 self._respond(part, is_approved=value is True)
             else:
                 self._respond(part, is_approved=value is not False)
@@ -275,12 +350,13 @@ class ReplyRenderer:
             if is_question:  # The answer is the result of QUESTION_TOOL.
                 self._settle(part, "output-available", output=value)
 
-    def _respond(self, part: Json, is_approved: bool) -> None:
+    def _respond(self, part: Json, *, is_approved: bool, reason: str = "") -> None:
         approval = part["approval"]
-        if approval.get("approved") is not is_approved:
+        response = {"approved": is_approved, "reason": reason} if reason else {"approved": is_approved}
+        if not response.items() <= approval.items():
             part["state"] = "approval-responded"
-            approval["approved"] = is_approved
-            self._out.append({"type": "tool-approval-response", "approvalId": approval["id"], "approved": is_approved})
+            approval.update(response)
+            self._out.append({"type": "tool-approval-response", "approvalId": approval["id"], **response})
         if not is_approved:
             self._settle(part, "output-denied")
 
@@ -288,7 +364,7 @@ class ReplyRenderer:
         for part in self._calls.values():  # The client would send the answer of an unfinished call for ever.
             if _approval_id(part) in self._unanswered:
                 self._respond(part, is_approved=False)
-            self._settle(part, "output-error", errorText=OUTCOME_UNKNOWN)
+            self._settle(part, "output-error", errorText=OUTCOME_UNKNOWN, providerExecuted=True)
         if event.state != "succeeded":
             self.message["metadata"] = {"state": event.state, "errorCode": event.error_code, "errorText": event.text}
             self._out.append({"type": "message-metadata", "messageMetadata": self.message["metadata"]})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import json
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from typing import Any
@@ -15,12 +16,18 @@ from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
 from coordinator.features.auth.tokens.model import Token
+from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.transfer import download_value
+from coordinator.features.tasks.model import find_definition
+from coordinator.features.threads import model
+from coordinator.features.threads.calls import File
 from worker_agent.tasks.gateway import schema
-from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk
-from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, FrontEndRun, Message
+from worker_agent.tasks.gateway.bodies import FileSource
+from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages
+from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, FrontEndRun
 from worker_agent.tasks.gateway.responses import describe_error, json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
-from worker_agent.tasks.gateway.threads import ThreadRoutes, parse_file, read_json
+from worker_agent.tasks.gateway.threads import ThreadRoutes, attachment_url, parse_file, read_json
 
 Json = dict[str, Any]
 Batches = AsyncGenerator[list[Json], None]
@@ -49,54 +56,68 @@ class FrontEndRoutes:
         self._ag_ui_types = self._ag_ui_types or await asyncio.to_thread(importlib.import_module, "ag_ui.core")
         body = await read_json(request, self._ag_ui_types.RunAgentInput)
         renderer = ag_ui.Renderer(body)
-        message = ag_ui.last_message(body)
-        answers = ag_ui.answers(body)
         run = FrontEndRun(calls, body.thread_id)
         await run.load(RECENT_EVENTS)
-        stored = run.find(message) if message else None
-        position = run.page.thread.length
+        copy = ag_ui.read_copy(body, run.page.thread)
+        intent = await _decide(run, copy) if copy else intents.Join(None)
 
         # The run consists of the turns that it answers, and of its message's turn. Without a new message, it also
         # joins every unfinished turn.
-        run.turns = {each.turn for each in (*run.events, *run.page.approvals) if each.id in answers}
-        await run.answer(answers)
-        brings_news = bool(answers)
-        if message and not stored:
-            stored = await _post(request, token, run, message)
-            position = max(position, stored.position)
-            brings_news = True
-        else:
-            run.turns.update(turn.id for turn in run.page.thread.turns)
-        if stored:
-            run.turns.add(stored.turn)
+        has_new_message = not isinstance(intent, intents.Join)
+        answers: dict[str, object] = {}
+        if isinstance(intent, intents.Join | intents.Append):
+            answers = ag_ui.answers(body, has_new_message=has_new_message)
+            run.turns = {each.turn for each in (*run.events, *run.page.approvals) if each.id in answers}
+            await run.answer(answers)
+            run.turns |= await run.give_results(ag_ui.tool_results(body))
+        position = run.page.thread.length
+        outcome = await _carry_out(request, token, run, intent, copy=copy, page=lambda: ag_ui.page(body))
+        if isinstance(outcome, intents.Refuse):
+            return await self._stream(request, _ag_ui_refusal(run, renderer, outcome), ag_ui.error_event)
+        if outcome.stored:
+            run.turns.add(outcome.stored.turn)
+            position = max(position, outcome.stored.position)
+        if not has_new_message:
+            run.turns.update(turn.id for turn in run.unfinished())
+
         # A client that only reconnects, or that has missed something, first gets a snapshot.
-        renderer.is_stale = not brings_news or not renderer.has(run.history(position))
+        brings_news = has_new_message or bool(answers)
+        renderer.is_stale = not brings_news or not renderer.has(run.history(position), has_earlier=run.has_earlier)
         return await self._stream(request, _ag_ui_events(run, renderer, position), ag_ui.error_event)
 
     async def _send(self, request: web.Request) -> web.StreamResponse:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
         body = await read_json(request, ai_sdk.ChatBody)
         subject = body.subject()
-        is_repeated = body.trigger == "regenerate-message"
         run = FrontEndRun(calls, body.id)
-        await run.load(HISTORY_EVENTS if body.message_id or is_repeated else RECENT_EVENTS)
         if subject.role != "user":
-            if is_repeated or not any(each.approval for each in subject.parts):
-                raise InvalidRequest("send a user's message or answer an approval; tools cannot run in the client")
-            await run.answer(body.answers())
-            return await self._reply(request, run, ai_sdk.ReplyRenderer(subject.id, subject.parts))
-        message = subject.posted()
-        stored = run.find(message)
-        # Front ends also regenerate after a lost request or connection, which is harmless.
-        if stored and is_repeated and all(each.id != stored.turn for each in run.page.thread.turns):
-            raise Refused(RefusalReason.PRECONDITION, "a reply cannot be regenerated; send a new message")
-        await run.answer(body.answers())
-        stored = stored or await _post(request, token, run, message)
-        return await self._reply(request, run, ai_sdk.ReplyRenderer(stored.turn))
+            if body.trigger == "regenerate-message":
+                return _ai_sdk_refusal(intents.CANNOT_REGENERATE)
+            return await self._continue(request, run, subject)
+
+        # The client also sends an answer that it has held back. That one loses against this message, which may say no.
+        await run.load(RECENT_EVENTS)
+        copy = body.read_copy()
+        intent = await _decide(run, copy)
+        outcome = await _carry_out(request, token, run, intent, copy=copy, page=body.page)
+        if isinstance(outcome, intents.Refuse):
+            return _ai_sdk_refusal(outcome.text)
+        assert outcome.stored
+        headers = {ai_sdk.POSITION_HEADER: str(outcome.stored.position)}
+        return await self._reply(request, run, ai_sdk.ReplyRenderer(outcome.stored.turn), headers)
+
+    async def _continue(self, request: web.Request, run: FrontEndRun, reply: ai_sdk.UIMessage) -> web.StreamResponse:
+        """Pass on the answers and the results in a reply, and stream the rest of it."""
+        if not any(each.tool_call_id for each in reply.parts):
+            raise InvalidRequest("send a user's message, an answer to an approval, or the result of a tool")
+        await run.load(HISTORY_EVENTS)
+        await run.answer(reply.answers())
+        await run.give_results(reply.tool_results())
+        return await self._reply(request, run, ai_sdk.ReplyRenderer(reply.id, reply.parts))
 
     async def _resume(self, request: web.Request) -> web.StreamResponse:
         run = await self._load(request, 1)
-        turns = [each for each in run.page.thread.turns if not each.taker]
+        turns = [each for each in run.unfinished() if not each.taker]
         if not turns:
             return web.Response(status=204)
         turn = next((each for each in turns if not each.needs_answer), turns[-1])
@@ -104,7 +125,9 @@ class FrontEndRoutes:
 
     async def _messages(self, request: web.Request) -> web.Response:
         run = await self._load(request, HISTORY_EVENTS)
-        return json_response(ai_sdk.ui_messages(run.page.thread, run.history(run.page.thread.length)))
+        thread = run.page.thread
+        messages = ai_sdk.ui_messages(thread, run.history(thread.length))
+        return json_response(messages, headers={ai_sdk.POSITION_HEADER: str(thread.length)})
 
     async def _load(self, request: web.Request, limit: int) -> FrontEndRun:
         calls, _, _ = await self._threads.authorize(request, "ReadThread", schema.UserQuery)
@@ -112,11 +135,15 @@ class FrontEndRoutes:
         await run.load(limit)
         return run
 
-    async def _reply(self, request: web.Request, run: FrontEndRun, reply: ai_sdk.ReplyRenderer) -> web.StreamResponse:
-        chunks = _ai_sdk_chunks(run, reply, await run.start_of(reply.turn))
-        return await self._stream(
-            request, chunks, ai_sdk.error_chunk, headers=ai_sdk.HEADERS, ending=b"data: [DONE]\n\n"
-        )
+    async def _reply(
+        self, request: web.Request, run: FrontEndRun, reply: ai_sdk.ReplyRenderer, headers: dict[str, str] | None = None
+    ) -> web.StreamResponse:
+        position = await run.start_of(reply.turn)
+        if not position:
+            return _ai_sdk_refusal(intents.STALE)
+        chunks = _ai_sdk_chunks(run, reply, position)
+        headers = ai_sdk.HEADERS | (headers or {})
+        return await self._stream(request, chunks, ai_sdk.error_chunk, headers=headers, ending=b"data: [DONE]\n\n")
 
     async def _stream(
         self,
@@ -150,15 +177,87 @@ class FrontEndRoutes:
         return response
 
 
-async def _post(request: web.Request, token: Token, run: FrontEndRun, message: Message) -> ThreadEvent:
-    """Post a message, and return its turn and position."""
+async def _decide(run: FrontEndRun, copy: intents.Copy) -> intents.Intent:
+    """Return what a request means, given a run that has loaded the recent events."""
+    if run.has_earlier and not intents.is_next_message(copy, run.events):
+        await run.load(HISTORY_EVENTS)
+    return intents.decide(copy, run.page.thread, run.events, has_earlier=run.has_earlier)
+
+
+async def _carry_out(
+    request: web.Request,
+    token: Token,
+    run: FrontEndRun,
+    intent: intents.Intent,
+    *,
+    copy: intents.Copy | None,
+    page: Callable[[], Json],
+) -> intents.Join | intents.Refuse:
+    """Start the turn that an intent asks for, if any, and return what is left to do."""
+    if isinstance(intent, intents.Join | intents.Refuse):
+        return intent
+    assert copy
     task = request.match_info["task"]
     options = TaskSubmission(trace_context=trace_context(request))
-    files = [await parse_file(*each) for each in message.files]
-    with submitting(request, token, run.calls.user, task):
-        outcome = await run.calls.post(task, run.thread, message.text, files, message_id=message.id, options=options)
+    rewind = None
+    if not isinstance(intent, intents.Append):  # The owner refuses it if a message has arrived since the decision.
+        rewind = model.new_rewind(intent.position, run.page.thread.length)
+    try:
+        with submitting(request, token, run.calls.user, task):
+            arguments = {pages.PARAMETER: page()} if await _takes_page(run, task) else None
+            if rewind and isinstance(intent, intents.Regenerate):
+                outcome = await run.calls.regenerate(task, run.thread, rewind, arguments=arguments, options=options)
+            else:
+                files = [await _read_file(run, each) for each in copy.message.files]
+                outcome = await run.calls.post(
+                    task,
+                    run.thread,
+                    copy.message.text,
+                    files,
+                    message_id=copy.message.id,
+                    arguments=arguments,
+                    options=options,
+                    rewind=rewind,
+                )
+    except Refused as error:
+        if rewind and error.reason is RefusalReason.PRECONDITION:
+            return intents.Refuse(intents.STALE)
+        raise
     await run.load(RECENT_EVENTS)
-    return ThreadEvent(turn=outcome.id, position=outcome.thread_position)
+    if outcome.is_duplicate and not await run.start_of(outcome.id):  # Another tab has edited this message away.
+        return intents.Refuse(intents.STALE)
+    return intents.Join(ThreadEvent(turn=outcome.id, position=outcome.thread_position))
+
+
+async def _takes_page(run: FrontEndRun, task: str) -> bool:
+    catalog = await run.calls.router.catalog.get(lambda each: task in each.tasks)
+    arguments_schema = json.loads(find_definition(catalog, task).arguments_schema or "{}")
+    return pages.PARAMETER in arguments_schema.get("properties", {})
+
+
+async def _read_file(run: FrontEndRun, file: FileSource) -> File:
+    """Return an attachment to post. After a reload, an edited message has the paths of its stored attachments."""
+    for event in run.events:
+        for index, attachment in enumerate(event.attachments):
+            reference = parse_reference(attachment.reference)
+            if reference and file.source == attachment_url(run.thread, event, index):
+                content = await download_value(run.calls.router.blobs(run.calls.user), reference)
+                return File(content, attachment.media_type, attachment.filename)
+    return await parse_file(*file)
+
+
+def _ai_sdk_refusal(text: str) -> web.Response:
+    """`useChat` shows the body of an error as it is."""
+    return web.Response(status=409, text=text)
+
+
+async def _ag_ui_refusal(run: FrontEndRun, renderer: ag_ui.Renderer, refusal: intents.Refuse) -> Batches:
+    """Bring the client up to date, and fail the run. The client would show an HTTP error's status and JSON."""
+    yield [renderer.start()]
+    await run.load(HISTORY_EVENTS)
+    renderer.position = run.page.thread.length
+    yield renderer.snapshot(run.history(renderer.position), keeps_unsent=True)
+    yield [*renderer.mark(run.page.thread), ag_ui.error_event(refusal.text, "not_sent")]
 
 
 async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: int) -> Batches:
@@ -168,6 +267,8 @@ async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: in
     while True:  # Each change that needs a snapshot starts the stream again from the end of that snapshot.
         if renderer.is_stale:
             yield renderer.snapshot(run.history(position))
+        renderer.position = position
+        yield renderer.mark(run.page.thread)
         async with aclosing(run.follow(position)) as updates:
             async for events in updates:
                 yield renderer.render(events)
@@ -177,7 +278,7 @@ async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: in
                 break
         await run.load(HISTORY_EVENTS)
         position = run.page.thread.length
-    yield renderer.finish(run.approvals(), run.end())
+    yield [*renderer.mark(run.page.thread), *renderer.finish(run.approvals(), run.end())]
 
 
 async def _ai_sdk_chunks(run: FrontEndRun, reply: ai_sdk.ReplyRenderer, position: int) -> Batches:
@@ -192,7 +293,9 @@ async def _ai_sdk_chunks(run: FrontEndRun, reply: ai_sdk.ReplyRenderer, position
         # Another turn has taken the message, so its reply is the one to stream.
         reply = ai_sdk.ReplyRenderer(replier)
         position = await run.start_of(replier)
-    yield reply.finish(None if run.approvals() else run.end())
+        if not position:
+            raise Refused(RefusalReason.PRECONDITION, ai_sdk.REPLY_CHANGED)
+    yield reply.finish(run.approvals(), run.end())
 
 
 def _encode(events: list[Json]) -> bytes:

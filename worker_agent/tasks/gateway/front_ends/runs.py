@@ -6,11 +6,10 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
-from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
+from coordinator.api.v1.thread_pb2 import OpenTurn, ThreadEvent, ThreadPage
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import PAGE_EVENTS_MAX
-from worker_agent.tasks.gateway.bodies import FileSource
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20
@@ -18,14 +17,6 @@ HISTORY_BYTES = 3 << 20
 snapshot of the history is one event."""
 RECENT_EVENTS = 30
 """Enough to recognize a repeated message, and a client that has missed something."""
-
-
-class Message(NamedTuple):
-    """The user's message in a request."""
-
-    id: str
-    text: str
-    files: list[FileSource]
 
 
 class FrontEndRun:
@@ -39,66 +30,97 @@ class FrontEndRun:
         """The thread as last read."""
         self.events: list[ThreadEvent] = []
         """The result of the last `load`."""
+        self.has_earlier = False
+        """The thread has visible events before those."""
         self._ends: dict[str, ThreadEvent] = {}
         self._answered: set[str] = set()
+        self._results: dict[str, str] = {}
+        """Those of the page's tools that no wait has asked for yet, by the call's id."""
 
     async def load(self, limit: int) -> None:
-        """Read the last events, up to about HISTORY_BYTES."""
+        """Read the last visible events, up to about HISTORY_BYTES."""
         try:
-            self.page = await self.calls.read(self.thread, limit=limit)
+            self.page = await self.calls.read(self.thread, limit=limit, view="visible")
         except Refused as error:
             if error.reason is not RefusalReason.NOT_FOUND:
                 raise
         events = list(self.page.events)
         size_bytes = self.page.ByteSize()
-        while events and events[0].position > 1 and len(events) < limit and size_bytes < HISTORY_BYTES:
-            earlier = await self.calls.read(self.thread, before=events[0].position, limit=limit - len(events))
+        has_earlier = self.page.has_more
+        while events and has_earlier and len(events) < limit and size_bytes < HISTORY_BYTES:
+            before = events[0].position
+            earlier = await self.calls.read(self.thread, before=before, limit=limit - len(events), view="visible")
+            has_earlier = earlier.has_more
             events = [*earlier.events, *events]
             size_bytes += earlier.ByteSize()
         self._ends |= {each.turn: each for each in events if each.type == "end"}
         self.events = events
+        self.has_earlier = has_earlier
 
     def history(self, last: int) -> list[ThreadEvent]:
         """Return the loaded events up to position `last`, without a first turn whose start was not loaded."""
         events = [each for each in self.events if each.position <= last]
-        starts = (index for index, each in enumerate(events) if each.type == "user" or each.position == 1)
+        if not self.has_earlier:
+            return events
+        starts = (index for index, each in enumerate(events) if each.type == "user")
         return events[next(starts, 0) :]
 
-    def find(self, message: Message) -> ThreadEvent | None:
-        """Return the stored form of a message, if it is loaded. Raises Refused if the client has edited it."""
-        stored = next((each for each in self.events if each.type == "user" and each.id == message.id), None)
-        if stored and stored.text != message.text:
-            problem = f"message {message.id!r} is stored with another text, and cannot be edited; send a new one"
-            raise Refused(RefusalReason.PRECONDITION, problem)
-        return stored
+    def unfinished(self) -> list[OpenTurn]:
+        """Return the turns that have not ended, except for those that a rewind has cancelled."""
+        return [each for each in self.page.thread.turns if not each.superseded_by]
 
     async def start_of(self, turn: str) -> int:
-        """Return the position of a turn's message. Raises Refused unless it is unfinished or in the history."""
+        """Return the position of a turn's message, or 0 unless it is unfinished or in the history."""
         position = self._loaded_start_of(turn)
         if not position:
             await self.load(HISTORY_EVENTS)
             position = self._loaded_start_of(turn)
-        if not position:
-            raise Refused(RefusalReason.NOT_FOUND, f"reply {turn[:100]!r} is not a recent one; load the messages again")
         return position
 
     def _loaded_start_of(self, turn: str) -> int:
         positions = {each.turn: each.position for each in self.events if each.type == "user"}
-        positions |= {each.id: each.position for each in self.page.thread.turns}
+        positions |= {each.id: each.position for each in self.unfinished()}
         return positions.get(turn, 0)
 
     async def answer(self, answers: Mapping[str, object]) -> None:
         """Answer approvals by their ids. Clients repeat their answers, so those that are not open are ignored."""
-        for approval_id, value in choose_answers(self.page.approvals, answers).items():
-            self._answered.add(approval_id)
-            try:
-                await self.calls.answer(self.thread, approval_id, value)
-            except Refused as error:
-                if error.reason is not RefusalReason.PRECONDITION:
-                    raise
+        questions = [each for each in self.page.approvals if not each.is_front_end_call]
+        for approval_id, value in choose_answers(questions, answers).items():
+            await self._send_answer(approval_id, value)
+
+    async def give_results(self, results: Mapping[str, str]) -> set[str]:
+        """Take the results of the page's tools by their calls' ids, and return the turns that need them.
+
+        A page may run all calls of a reply at once, while the handler waits for one after the other. So the run keeps
+        each result until a wait asks for it.
+        """
+        unfinished = {each.id for each in self.unfinished()}
+        open_calls: dict[str, str] = {}
+        for event in (*self.events, *self.page.approvals):
+            if event.turn in unfinished:
+                open_calls |= {call.id: event.turn for call in event.tool_calls}
+                open_calls.pop(event.tool_call_id, None)
+        self._results = {call_id: text for call_id, text in results.items() if call_id in open_calls}
+        turns = {open_calls[call_id] for call_id in self._results}
+        await self._send_results()
+        return turns
+
+    async def _send_results(self) -> None:
+        for approval in self.page.approvals:
+            if approval.is_front_end_call and approval.tool_calls[0].id in self._results:
+                await self._send_answer(approval.id, self._results.pop(approval.tool_calls[0].id))
+
+    async def _send_answer(self, approval_id: str, value: object) -> None:
+        self._answered.add(approval_id)
+        try:
+            await self.calls.answer(self.thread, approval_id, value)
+        except Refused as error:
+            if error.reason is not RefusalReason.PRECONDITION:
+                raise
 
     async def follow(self, position: int) -> AsyncGenerator[Sequence[ThreadEvent], None]:
         """Yield the whole thread's events after a position, and its drafts, until the run is over."""
+        await self._send_results()
         if self._is_over(position):
             return
         async with aclosing(self.calls.follow(self.thread, position)) as updates:
@@ -112,6 +134,7 @@ class FrontEndRun:
                 changes_turns = any(each.type in ("approval", "answer", "end") for each in stored)
                 if changes_turns and position > self.page.thread.length:
                     self.page = await self.calls.read(self.thread, limit=1)  # No event says who has taken a message.
+                    await self._send_results()
                 if self._is_over(position):
                     return
 

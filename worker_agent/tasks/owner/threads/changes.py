@@ -36,7 +36,7 @@ _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
     "assistant": ("text", "tool_calls", "attachments"),
     "tool": ("text", "tool_call_id", "is_error"),
-    "approval": ("text", "signal", "tool_calls", "outlasts_messages"),
+    "approval": ("text", "signal", "tool_calls", "outlasts_messages", "is_front_end_call"),
     "answer": ("signal", "value", "sender"),
     "question": ("signal", "text"),
     "long_history": ("value",),

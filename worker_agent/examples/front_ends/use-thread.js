@@ -1,0 +1,103 @@
+// Connects the AI SDK's `useChat` to a thread. Copy this file into your project.
+import { useChat } from "@ai-sdk/react";
+import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
+import { useEffect, useMemo } from "react";
+
+/**
+ * Like `useChat`, but it restores the thread `id`, and its `stop` cancels the turn.
+ * `body` may have the page's `context` and `tools`. `headers` and `body` may be functions, to stay up to date.
+ */
+export function useThread({ gateway, task, id, headers, body, ...options }) {
+  const thread = useMemo(() => new Thread({ gateway, task, id, headers, body }), [gateway, task, id]);
+  const chat = useChat({
+    ...options,
+    id,
+    transport: thread.transport,
+    sendAutomaticallyWhen: (state) =>
+      lastAssistantMessageIsCompleteWithApprovalResponses(state) || lastAssistantMessageIsCompleteWithToolCalls(state),
+    onFinish: (finished) => {
+      options.onFinish?.(finished);
+      refresh(finished).catch(options.onError ?? console.error);
+    },
+  });
+
+  async function refresh({ messages, isError, isAbort }) {
+    const hasWithdrawn = messages.slice(0, -1).some((each) => each.parts.some((part) => part.approval && !part.state.startsWith("output-")));
+    if (isAbort || !(isError || hasWithdrawn)) return;
+    const stored = await thread.load();
+    // Keep a message that was refused, so that the user can send it again.
+    const last = messages.at(-1);
+    const isUnsent = last?.role === "user" && !stored.some((each) => each.id === last.id);
+    // The page may have gone on meanwhile.
+    chat.setMessages((now) => (now.at(-1)?.id !== last?.id ? now : isUnsent ? [...stored, last] : stored));
+  }
+
+  async function restore() {
+    chat.setMessages(await thread.load());
+    const seen = thread.seen;
+    await chat.resumeStream();
+    if (thread.wasIdle) { // The turn may have ended between the two requests.
+      const stored = await thread.load();
+      chat.setMessages((now) => (thread.seen === seen || now.length > stored.length ? now : stored));
+    }
+  }
+
+  useEffect(() => void restore().catch(options.onError ?? console.error), [thread]);
+  return { ...chat, stop: () => thread.request(`/v1/threads/${id}/stop`, "POST") };
+}
+
+class Thread {
+  /** How much of the thread this page has shown. It keeps a stale tab from editing away what it has never seen. */
+  seen = 0;
+  wasIdle = false;
+  images = new Map();
+
+  constructor({ gateway, task, id, headers, body }) {
+    Object.assign(this, { gateway, headers, path: `/v1/ai-sdk/${task}/${id}` });
+    this.transport = new DefaultChatTransport({
+      api: `${gateway}/v1/ai-sdk/${task}`,
+      headers,
+      body,
+      fetch: (url, init) => this.fetch(url, init),
+      prepareSendMessagesRequest: ({ body, messages, trigger, messageId }) => {
+        // The thread has the earlier attachments. Sending them again would soon exceed the size of a request.
+        const brief = messages.map((each) => (each.role === "user" && each !== messages.at(-1) ? { ...each, parts: [] } : each));
+        return { body: { ...body, id, messages: brief, trigger, messageId, seen: this.seen } };
+      },
+    });
+  }
+
+  async load() {
+    const messages = await (await this.request(`${this.path}/messages`)).json();
+    // A stored image needs the token, which an <img> cannot send.
+    const stored = messages.flatMap((each) => each.parts).filter((part) => part.mediaType?.startsWith("image/") && part.url.startsWith("/v1/"));
+    await Promise.allSettled(stored.map(async (part) => {
+      if (!this.images.has(part.url)) this.images.set(part.url, await toDataUrl(await this.request(part.url)));
+      part.url = this.images.get(part.url);
+    }));
+    return messages;
+  }
+
+  async request(path, method = "GET") {
+    const headers = typeof this.headers === "function" ? await this.headers() : this.headers;
+    return this.fetch(this.gateway + path, { method, headers });
+  }
+
+  async fetch(url, init) {
+    const response = await fetch(url, init);
+    if (!response.ok && response.headers.get("Content-Type")?.startsWith("application/json")) {
+      throw Object.assign(new Error((await response.json()).message), { status: response.status });
+    }
+    if (!response.ok) throw Object.assign(new Error(await response.text()), { status: response.status });
+    this.seen = Number(response.headers.get("X-Thread-Position") ?? this.seen);
+    this.wasIdle = response.status === 204;
+    return response;
+  }
+}
+
+async function toDataUrl(response) {
+  const reader = new FileReader();
+  reader.readAsDataURL(await response.blob());
+  await new Promise((resolve) => (reader.onloadend = resolve));
+  return reader.result;
+}
