@@ -16,7 +16,7 @@ function Chat() {
   useFrontendTool({ name: "paint", description: "Color the page.", parameters: z.object({ color: z.string() }), handler: paint });
   useInterrupt({
     render: ({ interrupt, resolve }) => (
-      <p>
+      <p className="approval">
         {interrupt.message ?? `Allow ${interrupt.metadata.tool}?`}{" "}
         <button onClick={() => resolve({ approved: true })}>Approve</button> <button onClick={() => resolve({ approved: false })}>Deny</button>
       </p>
