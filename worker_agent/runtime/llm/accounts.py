@@ -161,7 +161,7 @@ def _key_in_environment(provider: Provider) -> str:
 
 
 def _missing_key_advice(provider: Provider) -> str:
-    advice = f"ctx.llm has no key for {provider.name}; set {provider.key_variables[0]} on the worker"
+    advice = f"ctx.llm has no key for {provider.name}; set {provider.key_variables[0]} where it runs"
     if provider is OPENAI:
         advice += ', or set llm.base_url, or name another provider\'s model, as in "anthropic:NAME" or "google:NAME"'
     return advice
