@@ -167,10 +167,10 @@ async def test_stop_keeps_what_has_finished(tester: AppTester, model: ScriptedMo
 async def test_stop_keeps_the_text_so_far(tester: AppTester, model: ScriptedModel, task: str, job: str) -> None:
     model.hold(f"{job}/model/0")
     posting = asyncio.create_task(post(tester, task, script(job, "a b c d e f")))
-    await eventually("text arrives", lambda: "c " in tester.output)
+    await eventually("text arrives", lambda: "d " in tester.output)
     tester.cancel(events(tester)[0].turn)
     await posting
-    assert shown(tester) == ["assistant a b c ", "end cancelled"]
+    assert shown(tester) == ["assistant a b c d ", "end cancelled"]
     assert await reply(tester, task, "more") == "2: more"
 
 

@@ -638,4 +638,4 @@ async def test_the_example(model: ScriptedModel, monkeypatch: pytest.MonkeyPatch
         task_id = await tester.start("chat", {"message": script("-", [call("refund", order=17)], "ok")}, user="ann")
         assert await answer_all(tester, task_id, lambda _: True) == ["Refund order 17?"]
         await tester.result(task_id)
-        assert (tester.output[1:], model.requests[-1]["messages"][-1]["content"]) == (["ok"], "refunded")
+        assert (tester.output[1:], model.requests[-1]["input"][-1]["output"]) == (["ok"], "refunded")
