@@ -16,7 +16,7 @@ from coordinator.features.threads.budget import HistoryLimits, count_to_summariz
 from coordinator.features.threads.history import Turn, turns_of
 from coordinator.features.threads.spans import span_of_turns
 from worker_agent.errors import PermanentError
-from worker_agent.runtime.history import ThreadHistory, ThreadReading
+from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
 from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.metering.prompts import message_text
 from worker_agent.sdk.context import Context
@@ -66,20 +66,23 @@ async def summarize_thread(
     finished = [each for each in turns if each.turn_positions.isdisjoint(reading.snapshot.open_positions)]
     count = count_to_summarize([each.tokens for each in finished], tokens_max)
 
+    # After one refused prompt, `tokens_max` can be very low. The summary of years must not shrink to match it.
+    usual_tokens = (await recorded_limits(ctx._replay, ctx._resources)).summary_tokens
+
     # A thread that has gone without a summary for long takes several calls. Each result is stored, so that a failure
     # does not waste the earlier ones.
     last_summary = reading.snapshot.last_summary
     covered: set[int] = set()
-    for batch in _batches(finished[:count], tokens_max):
-        history = ThreadHistory(turns=batch, limits=HistoryLimits(tokens_max, window_tokens=0))
+    for batch in _batches(finished[:count], usual_tokens):
+        history = ThreadHistory(turns=batch, limits=HistoryLimits(usual_tokens, window_tokens=0))
         messages = await thread._messages.of_history(history, pdf_as_text=True)
         if write:
             summary = await write(ctx, summary, messages)
         else:
-            summary = await _ask_model(ctx, summary, _as_text(messages), tokens_max=tokens_max)
+            summary = await _ask_model(ctx, summary, _as_text(messages), tokens_max=usual_tokens)
         if not isinstance(summary, str) or not summary.strip():
             raise PermanentError(f"the summary of thread {thread_id!r} is {summary!r:.100}; return some text")
-        summary = shorten(summary, tokens_max // 4)
+        summary = shorten(summary, usual_tokens // 4)
 
         covered.update(position for turn in batch for position in turn.turn_positions)
         covers = span_of_turns(reading.events, covered, reading.summary.covers)

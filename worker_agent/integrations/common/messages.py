@@ -21,6 +21,7 @@ Role = Literal["system", "user", "assistant", "tool"]
 
 FILE_CHARS_PER_TOKEN = 400
 """Providers also limit a request's bytes. At this rate, a history of 64,000 tokens has at most 20 MB of files."""
+FILE_LEFT_OUT = "[A file is left out here.]"
 _FILE_TYPES = ("image", "image_url", "input_image", "file", "input_file", "audio", "input_audio", "video")
 _PDF_URL = "data:application/pdf;base64,"
 
@@ -46,6 +47,16 @@ class Dialect(Generic[M]):
     def shortened(self, messages: Sequence[M], tokens_max: int) -> list[M]:
         """Return messages in which no text of the user or a tool exceeds `tokens_max`."""
         return self._edited(messages, lambda content: _shorten_content(content, tokens_max))
+
+    def without_files(self, messages: Sequence[M]) -> list[M]:
+        """Return messages in which a note replaces each file."""
+
+        def edit(content: Any) -> Any:
+            if not isinstance(content, list):
+                return content
+            return [_text_part(FILE_LEFT_OUT, like=part) if _is_file(part) else part for part in content]
+
+        return self._edited(messages, edit)
 
     def pdfs(self, messages: Sequence[M]) -> set[str]:
         """Return the PDFs in some messages, in base64."""
@@ -160,4 +171,4 @@ def _text_part(text: str, *, like: dict[str, Any]) -> Any:
     """Return a text as a part of the same framework as a file."""
     if like.get("kind") == "binary":
         return text
-    return {"type": "input_text" if like["type"] == "input_file" else "text", "text": text}
+    return {"type": "input_text" if like["type"] in ("input_file", "input_image") else "text", "text": text}

@@ -154,7 +154,8 @@ def _has_dropped_reply(copy: Copy, events: Sequence[ThreadEvent], stored: Thread
 
 
 def _for_new_message(copy: Copy, thread: Thread, messages: Sequence[ThreadEvent], has_earlier: bool) -> Intent:
-    if not copy.earlier_ids and copy.seen is None:  # Some clients send only the last message.
+    is_alone = not copy.earlier_ids and copy.seen is None
+    if is_alone and copy.action != "edit":  # Some clients send only the last message.
         return Append()
     known = set(copy.earlier_ids)
     # The client may lack the beginning of a long thread.

@@ -27,8 +27,6 @@ INDEX_BYTES_MAX = 1 << 20
 """Of the row that lists a thread's rewinds, which every read parses. That is room for about 20,000."""
 TOOL_NAMES_MAX = 50
 _TOOL_NAME_CHARS_MAX = 128
-_NOT_APPROVED = ("", "false")
-"""The values of an answer after which a call has not run."""
 
 
 class Rewinds:
@@ -170,10 +168,10 @@ def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEven
 
 def _tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
     """Return the names of the tools that some events have called, each once."""
-    approved = {each.approval_id for each in events if each.type == "answer" and each.value not in _NOT_APPROVED}
+    answers = {each.approval_id: each.value for each in events if each.type == "answer"}
     not_run: set[tuple[str, str]] = set()
     for event in events:
-        if event.type == "approval" and event.id not in approved:
+        if event.type == "approval" and not _has_run(event, answers.get(event.id, "")):
             not_run.update((event.turn, call.id) for call in event.tool_calls)
         elif event.type == "tool" and event.is_withdrawn:
             not_run.add((event.turn, event.tool_call_id))
@@ -182,6 +180,13 @@ def _tools_that_ran(events: Sequence[ThreadEvent]) -> list[str]:
         names += event.tool_names  # An earlier rewind's note is superseded with it.
         names += [call.name[:_TOOL_NAME_CHARS_MAX] for call in event.tool_calls if (event.turn, call.id) not in not_run]
     return list(dict.fromkeys(names))[:TOOL_NAMES_MAX]
+
+
+def _has_run(approval: ThreadEvent, answer: str) -> bool:
+    """Return whether an approval's calls have run. `answer` is JSON, or empty if there is none."""
+    if approval.is_front_end_call:  # The answer is its result.
+        return bool(answer)
+    return answer == "true"  # A refusal may be a text with its reason.
 
 
 def _is_index_full(home: Home, thread: str) -> bool:

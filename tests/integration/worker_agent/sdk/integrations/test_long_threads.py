@@ -233,6 +233,22 @@ async def test_a_pdf_is_a_document_or_else_its_text(framework: str, monkeypatch:
         assert "Rent is due" in chat.texts
 
 
+@each_framework
+async def test_a_message_larger_than_the_window_is_shortened(framework: str) -> None:
+    async with Chat(TURNS[framework], StandInModel(default=answer, context_tokens=20_000)) as chat:
+        await chat.say("Look: " + "word" * 40_000)
+        assert chat.request.prompt.startswith("Look: word")
+
+
+@each_framework
+async def test_an_old_image_does_not_fail_a_model_without_vision(framework: str) -> None:
+    async with Chat(TURNS[framework]) as chat:
+        await chat.say("see this", attachments=[File(b"\x89PNG\r\n\x1a\n" + bytes(40), "image/png")])
+        chat.model.script.append(HttpError(400, "This model takes no images."))
+        await chat.say("and now?")
+        assert "[A file is left out here.]" in chat.texts
+
+
 @dataclass
 class Cart:
     items: list[str] = field(default_factory=list)
