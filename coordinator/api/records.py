@@ -266,6 +266,9 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     summarizes_threads: bool = False
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts
     this task, with the `thread` as an argument. Nobody else may submit it."""
+    ignores_thread_header: bool = False
+    """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests
+    too."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

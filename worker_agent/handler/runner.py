@@ -162,6 +162,8 @@ class Runner:
                         context._message = arguments.get("message")
                         if "messages" in arguments:
                             arguments["messages"] = await thread.history()
+                    else:
+                        context._arguments_json = text
                     inbox.is_starting = invocation.name in self._plain_handlers
                     if handler.batch_size:
                         result = await self._batchers[invocation.name].run(arguments, invocation.attempt > 1, on_start)

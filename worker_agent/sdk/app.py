@@ -246,6 +246,29 @@ class App:
             raise ValueError(f"{task!r} cannot serve a channel; pass a task of this app with a parameter `message`")
         channel.install(self, handler.definition.name)
 
+    def plain_model(self, name: str = "plain", *, model: str = "", pool: str = model.DEFAULT_POOL) -> None:
+        """Offer the language model itself at /v1/chat/completions, for a chat client's titles, tags and suggestions.
+
+        It runs no agent and no tools, and ignores `X-Thread-Id`. Each call is charged to its user.
+
+        Args:
+            name: The name of the model there, and of its task.
+            model: The model to call, such as a cheaper one. Default: `llm.model`.
+            pool: The pool that runs it.
+
+        Raises:
+            ValueError: The name is taken or invalid.
+        """
+        parameters: dict[str, Any] = {"model": model} if model else {}
+
+        async def answer(ctx: Context, messages: list[dict[str, Any]]) -> str:
+            """Ask the language model, without an agent or tools."""
+            reply = await ctx.llm.chat(await ctx.history(), stream=True, **parameters)
+            return reply.text
+
+        self._add(answer, {"name": name, "pool": pool, "chat": True})
+        self.handlers[name].definition.traits.ignores_thread_header = True
+
     def include(self, other: App) -> None:
         """Add what another app has declared so far: its tasks, pipelines, webhooks, pools, hooks and health checks.
 

@@ -66,6 +66,7 @@ from worker_agent.runtime.requests import (
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType, decoder, encode, encode_arguments
 from worker_agent.sdk.blobs import Blobs, BlockingBlobs
+from worker_agent.sdk.caller_history import CallerHistory, read_caller_history
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.secrets import BlockingSecrets, Secrets
 from worker_agent.sdk.state import BlockingState, State
@@ -161,6 +162,8 @@ class Context(_TaskInfo):
         self._inbox = inbox
         self._message: object = None
         """The argument `message` of a turn."""
+        self._arguments_json = ""
+        """Those of a task outside a thread. They may hold its caller's history."""
         self._open_calls: OpenToolCalls | None = None
         """None until the handler uses `llm`."""
         self._is_serial_in_thread = False
@@ -182,6 +185,20 @@ class Context(_TaskInfo):
     def thread(self) -> Thread | None:
         """The conversation in which this task is a turn, if any."""
         return self.threads.get(self._invocation.thread) if self._invocation.thread else None
+
+    async def history(self) -> list[dict[str, Any]]:
+        """Return the conversation as messages for `ctx.llm.chat`, ending with the user's `message`.
+
+        In a thread, it is `ctx.thread.history()`. Otherwise it is what the caller has sent, such as a chat client's
+        earlier messages. The caller's system messages become the user's, and its tool calls are left out.
+        """
+        if self.thread:
+            return await self.thread.history()
+        return list(self._caller_history.messages)
+
+    @cached_property
+    def _caller_history(self) -> CallerHistory:
+        return read_caller_history(self._arguments_json)
 
     @cached_property
     def secrets(self) -> Secrets:
@@ -868,6 +885,7 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
         return blocking_block(self._target.workspace_path(), self._wait)
 
     step: Callable[..., Any] = blocking(Context.step)
+    history = blocking(Context.history)
     now = blocking(Context.now)
     uuid = blocking(Context.uuid)
     sleep = blocking(Context.sleep)

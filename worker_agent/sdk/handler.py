@@ -21,6 +21,7 @@ from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.tasks.functions import Declaration, declare
 from coordinator.features.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.features.tasks.payloads import to_json
+from coordinator.features.threads.model import CALLER_MESSAGES
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
     derived_fields,
@@ -111,6 +112,16 @@ def _names_of(parameter: str, hint: Any) -> str | pydantic.AliasChoices:
     return pydantic.AliasChoices(parameter, *getattr(alias, "choices", [alias])) if alias else parameter
 
 
+def _allow_caller_messages(model: type[pydantic.BaseModel], schema: dict[str, Any]) -> type[pydantic.BaseModel]:
+    """Add `CALLER_MESSAGES` to a schema, and return a model that accepts it too.
+
+    It is not among the schema's properties, because forms and listings show those as the task's parameters.
+    """
+    schema["patternProperties"] = {f"^{re.escape(CALLER_MESSAGES)}$": {"type": "array"}}
+    field = pydantic.Field(None, alias=CALLER_MESSAGES)
+    return pydantic.create_model(model.__name__, __base__=model, caller_messages=(Any, field))
+
+
 def _check_arguments(name: str, schema: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
     def restore() -> Any:
         text = to_json(arguments)
@@ -169,7 +180,10 @@ class Handler:
             fields[f"argument_{name}"] = (hint, field)
         try:
             model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
-            definition.arguments_schema = json.dumps(model.model_json_schema(schema_generator=_ArgumentSchemas))
+            schema = model.model_json_schema(schema_generator=_ArgumentSchemas)
+            if definition.chat and "messages" not in self.parameters:
+                model = _allow_caller_messages(model, schema)
+            definition.arguments_schema = json.dumps(schema)
             self._decode = decoder(model, forbid_unknown_fields)
             self._is_predictable = _is_predictable(model.__pydantic_core_schema__)
         except pydantic.PydanticUserError as error:

@@ -47,6 +47,7 @@ from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.requests import JournalEntry
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.cache import TTL_S_MAX, Cache
+from worker_agent.sdk.caller_history import CallerHistory
 from worker_agent.sdk.threads import OpenToolCalls, Thread, ToolCall, message_entry
 from worker_agent.sdk.workspace import BlockingWorkspace, Workspace
 
@@ -60,6 +61,8 @@ class TaskContext(Protocol):
     def cache(self) -> Cache: ...
     @property
     def thread(self) -> Thread | None: ...
+    @property
+    def _caller_history(self) -> CallerHistory: ...
 
     async def emit(self, value: Any) -> None: ...
 
@@ -99,7 +102,8 @@ class Llm:
         In a thread, a streamed reply goes into the transcript with its reasoning and tool calls. So does the result of
         each call, when a step returns its message, or else when the next streamed call has it in `messages`. Given just
         the turn's own `message` and no `response_format`, it continues the thread: the history goes with it, and the
-        reply is streamed. All other calls are private.
+        reply is streamed. All other calls are private. Without a thread, it continues a chat client's own history in
+        the same way.
 
         If the provider refuses a streamed call in a thread, or one with the thread's history, it is sent again with
         less: old turns are left out, long texts are shortened, and PDFs become text. The model is told so.
@@ -134,6 +138,11 @@ class Llm:
         if thread and is_own_message and "response_format" not in parameters:
             messages = await thread.history()
             stream = True
+        elif thread is None and isinstance(messages, str) and "response_format" not in parameters:
+            caller = self._context._caller_history
+            if caller.is_from_chat_client and messages == caller.message:
+                messages = caller.messages
+                stream = True
         conversation = check_messages(messages)
         if prompt_tokens_max is not None:
             check_count("prompt_tokens_max", prompt_tokens_max)
@@ -155,7 +164,10 @@ class Llm:
             await self._open_calls.store_results(request.messages)
         listener = Listener(self._context.emit, self._emit_reasoning if is_shown else None) if stream else None
         # Only a conversation may be cut. Any other call might be a check that must see all of its input.
-        is_conversation = is_shown or (thread is not None and thread._last_prompt in conversation)
+        if thread:
+            is_conversation = is_shown or thread._last_prompt in conversation
+        else:
+            is_conversation = stream and self._context._caller_history.is_from_chat_client
         send = self._ask_fitted if is_conversation else self._ask
         ask_one = partial(send, request, listener=listener, reply_class=reply_class)
         ask = partial(first_reply, models, ask_one, self._replay.retract_step)
@@ -255,14 +267,18 @@ class Llm:
         settings = self._endpoint.settings
         accounts = self._endpoint.accounts
         thread = self._context.thread
-        assert thread is not None
+
+        def ask_for_summary(tokens: int) -> None:
+            if thread:
+                thread._ask_for_summary(min(tokens // 2, settings.history_tokens_max))
+
         # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
         window_tokens = settings.window_tokens if model == settings.model else 0
         return Fitting(
             self._meter.resources.get(PdfTexts),
             takes_documents=accounts.takes_documents(accounts.parse(model)),
             budget_tokens=window_tokens * 3 // 4,
-            on_too_long=lambda tokens: thread._ask_for_summary(min(tokens // 2, settings.history_tokens_max)),
+            on_too_long=ask_for_summary,
         )
 
     async def _ask(

@@ -100,6 +100,7 @@ class TaskTraits(_message.Message):
     IS_REFUSED_WHILE_SUSPENDED_FIELD_NUMBER: _builtins.int
     DELIVERS_THREAD_FIELD_NUMBER: _builtins.int
     SUMMARIZES_THREADS_FIELD_NUMBER: _builtins.int
+    IGNORES_THREAD_HEADER_FIELD_NUMBER: _builtins.int
     has_own_line: _builtins.bool
     """If it is serial, it waits only for its user's tasks of the same name."""
     outlasts_outages: _builtins.bool
@@ -114,6 +115,8 @@ class TaskTraits(_message.Message):
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts this task,
     with the `thread` as an argument. Nobody else may submit it.
     """
+    ignores_thread_header: _builtins.bool
+    """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests too."""
     def __init__(
         self,
         *,
@@ -122,10 +125,11 @@ class TaskTraits(_message.Message):
         is_refused_while_suspended: _builtins.bool = ...,
         delivers_thread: _builtins.str = ...,
         summarizes_threads: _builtins.bool = ...,
+        ignores_thread_header: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages", "summarizes_threads", b"summarizes_threads"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delivers_thread", b"delivers_thread", "has_own_line", b"has_own_line", "ignores_thread_header", b"ignores_thread_header", "is_refused_while_suspended", b"is_refused_while_suspended", "outlasts_outages", b"outlasts_outages", "summarizes_threads", b"summarizes_threads"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -172,6 +172,11 @@ def check_attachment_sizes(sizes_bytes: list[int]) -> None:
         )
 
 
+CALLER_MESSAGES = "$messages"
+"""Outside a thread, this argument has the conversation for a chat task that takes only `message`. No parameter can have
+such a name."""
+
+
 def message_arguments(parameters: Container[str], text: str) -> dict[str, Any]:
     """Return the arguments that pass a message to a task. In a thread, the SDK replaces `messages` with the history."""
     given = {"message": text, "messages": []}

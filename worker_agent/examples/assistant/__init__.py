@@ -15,6 +15,7 @@ app = App()
 app.include(chat.app)
 app.include(loops.app)
 app.include(mail.app)
+app.plain_model(pool="gpt")  # For the titles and suggestions of a chat client such as Open WebUI.
 
 if token := env.get("TELEGRAM_TOKEN"):
     api_url = env.get("TELEGRAM_API_URL", "https://api.telegram.org")

@@ -23,7 +23,7 @@ if VOICE_TYPES:
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message. A voice message also gets a spoken answer."""
     if not (thread := ctx.thread):
-        return await converse(ctx, [{"role": "user", "content": message}])
+        return await converse(ctx, await ctx.history())
     await ctx.state.put("thread", thread.id)
     # Each message postpones these loops, so each calls the model once for a whole conversation.
     await agenda.add(ctx, "take_notes", thread.id, agenda.HOUR_S)

@@ -78,11 +78,11 @@ class ChatRoutes:
                     f"token {token.name!r} has no user; use one from `clusterctl tokens create NAME --user USER` "
                     "or from POST /v1/tokens"
                 )
-        thread = request.headers.get("X-Thread-Id")
         body = await read_limited(request, BODY_BYTES_MAX)
         is_large = len(body) > PARSED_HERE_BYTES
         chat = await asyncio.to_thread(parse_request, body) if is_large else parse_request(body)
         definition = await _find_model(router, token.scope, chat.model)
+        thread = None if definition.traits.ignores_thread_header else request.headers.get("X-Thread-Id")
         make = partial(make_turn, chat, definition, has_thread=thread is not None)
         turn = await asyncio.to_thread(make) if is_large else make()
         key = turn_key(request.headers, turn.digest)

@@ -277,7 +277,6 @@ async def test_the_token_names_the_user(cluster: LocalCluster) -> None:
 async def test_errors_reach_the_client_as_its_own_classes(cluster: LocalCluster) -> None:
     """Each refusal has the class and code that the client expects, and a failed turn is not repeated."""
     tokens, ann = cluster.client().tokens, unique_name("ann")
-    tool, image = {"type": "function", "function": {"name": "f"}}, {"type": "image_url", "image_url": {"url": "x"}}
     async with chat_client(cluster, ann) as client:
         service, limited = tokens.create(uuid4().hex), tokens.create(uuid4().hex, user=ann, tasks=["echo"])
         for request, kind, code in [
@@ -289,9 +288,8 @@ async def test_errors_reach_the_client_as_its_own_classes(cluster: LocalCluster)
             ),
             (ask(client.with_options(api_key=limited), "talk", "hi"), openai.NotFoundError, "model_not_found"),
             (ask(client, "count", "hi"), openai.NotFoundError, "model_not_found"),
-            (ask(client, "talk", "hi", tools=[tool]), openai.BadRequestError, "unsupported_parameter"),
+            (ask(client, "talk", "hi", tool_choice="required"), openai.BadRequestError, "unsupported_parameter"),
             (ask(client, "talk", "hi", n=2, stream=True), openai.BadRequestError, "unsupported_parameter"),
-            (ask(client, "talk", [image]), openai.BadRequestError, "unsupported_value"),
             (ask(client, "echo", "hi", temperature="hot"), openai.BadRequestError, "InvalidArguments"),
             (ask(client, "talk", "x" * 32_000_000), openai.APIStatusError, "PayloadTooLarge"),
             (ask(client, "flaky", "fail"), openai.InternalServerError, "TaskFailed"),

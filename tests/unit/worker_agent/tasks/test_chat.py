@@ -22,9 +22,10 @@ def turn(**fields: Any) -> TurnInput:
 
 def test_a_parameter_is_passed_or_named_as_ignored() -> None:
     """Even a task that has a parameter `user` does not get it from the body."""
-    made = turn(messages=[{"role": "system", "content": "x"}, HI], stop=["."], user="eve", seed=1, tools=[], n=1)
-    assert json.loads(made.arguments) == {"message": "hi", "stop": ["."]}
-    assert made.ignored == ["messages[:-1]", "seed", "user"]
+    tools = [{"type": "function", "function": {"name": "f"}}]
+    made = turn(stop=["."], user="eve", seed=1, tools=tools, n=1)
+    assert json.loads(made.arguments) == {"message": "hi", "stop": ["."], "$messages": [HI]}
+    assert made.ignored == ["seed", "tools", "user"]
 
 
 @pytest.mark.parametrize(

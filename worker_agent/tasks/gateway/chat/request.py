@@ -13,11 +13,13 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.features.threads.model import CALLER_MESSAGES
 from worker_agent.tasks.gateway.bodies import FileSource, check_values, first_error
 
 HINTS = frozenset(
     {
         "frequency_penalty",
+        "functions",
         "max_completion_tokens",
         "max_tokens",
         "metadata",
@@ -30,6 +32,7 @@ HINTS = frozenset(
         "service_tier",
         "store",
         "temperature",
+        "tools",
         "top_p",
         "user",
         "verbosity",
@@ -38,8 +41,6 @@ HINTS = frozenset(
 """Chat clients send these unasked, and a reply is usable without them. The response names those that were ignored."""
 _NEUTRAL: dict[str, list[object]] = {
     "n": [1],
-    "tools": [[]],
-    "functions": [[]],
     "tool_choice": ["none", "auto"],
     "function_call": ["none", "auto"],
     "logprobs": [False],
@@ -48,6 +49,8 @@ _NEUTRAL: dict[str, list[object]] = {
     "modalities": [["text"]],
 }
 """The only accepted values of these fields, because a reply is always a single text."""
+_NEVER_PASSED = ("message", "user", "tools", "functions")
+"""Only the token says who the user is, and an agent runs its own tools."""
 _DEFAULTS: dict[str, list[object]] = {"stop": [[]], "logit_bias": [{}], "response_format": [{"type": "text"}]}
 
 
@@ -117,12 +120,12 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
     arguments, ignored = _match_fields(request, task.name, parameters)
 
     # A thread has its own history, so only the last message is posted to it.
-    takes_history = "messages" in parameters and not has_thread
-    used_messages = request.messages if takes_history else request.messages[-1:]
+    used_messages = request.messages[-1:] if has_thread else request.messages
     if any(map(_names_stored_file, used_messages)):
         _refuse("file_id", "it could name another user's file at the provider, unlike inline `file_data`")
-    if takes_history:
-        arguments["messages"] = [each.model_dump(exclude_unset=True) for each in request.messages]
+    if not has_thread:
+        name = "messages" if "messages" in parameters else CALLER_MESSAGES
+        arguments[name] = [each.model_dump(exclude_unset=True) for each in request.messages]
     elif len(request.messages) > 1:
         ignored.append("messages[:-1]")
 
@@ -132,9 +135,6 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
         text, other_parts = _split(request.messages[-1])
     if "message" in parameters and not has_thread:
         arguments["message"] = text
-        if other_parts and not takes_history:
-            problem = "this agent takes images and files only in a thread; send an X-Thread-Id header, or only text"
-            raise InvalidParameter(problem, "messages", "unsupported_value")
     try:
         encoded = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
     except ValueError:
@@ -157,7 +157,7 @@ def _match_fields(request: ChatRequest, task: str, parameters: Container[str]) -
             continue
         if name in _NEUTRAL:
             _refuse(name, "an agent gives one text reply and runs its own tools")
-        elif name in parameters and name not in ("message", "user"):  # Only the token says who the user is.
+        elif name in parameters and name not in _NEVER_PASSED:
             arguments[name] = value
         elif name in HINTS:
             ignored.append(name)

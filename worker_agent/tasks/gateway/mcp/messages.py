@@ -80,10 +80,13 @@ def tool(definition: TaskDefinition) -> types.Tool:
     """Describe a task."""
     returned = json.loads(definition.result_schema or "{}")
     is_structured = returned.get("type") == "object" and not _returns_content(definition)
+    arguments = json.loads(definition.arguments_schema or "{}")
+    if definition.chat:
+        arguments.pop("patternProperties", None)  # It is for a chat client's history, and some providers refuse it.
     return types.Tool(
         name=definition.name,
         description=definition.description or definition.name,
-        input_schema={"type": "object", **json.loads(definition.arguments_schema or "{}")},
+        input_schema={"type": "object", **arguments},
         output_schema=returned if is_structured else None,
     )
 

@@ -1,0 +1,11 @@
+"""The README's agent, with a plain model for a chat client's side requests."""
+
+from worker_agent import App, Context
+
+app = App()
+app.plain_model()
+
+
+@app.task(serial="thread", chat=True)
+async def ask(ctx: Context, message: str) -> str:
+    return (await ctx.llm.chat(message)).text
