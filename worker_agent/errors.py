@@ -7,6 +7,7 @@ from contextvars import ContextVar
 
 from coordinator.common.model.errors import PayloadTooLarge, QuotaTooSmall
 from coordinator.common.model.errors import WaitCycle as WaitCycle
+from coordinator.features.tasks.notices import QUOTA_TOO_SMALL
 
 current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
 """Where the running attempt and its running steps remember each `Throttled`, in case it is swallowed."""
@@ -33,7 +34,7 @@ def user_facing(error: BaseException) -> tuple[str, str] | None:
     """Return the code and the message of an error that is meant for the task's user."""
     if isinstance(error, UserFacingError):
         return str(getattr(error, "code", "") or "refused"), str(error)
-    return ("quota_exceeded", str(error)) if isinstance(error, QuotaTooSmall) else None
+    return (QUOTA_TOO_SMALL, str(error)) if isinstance(error, QuotaTooSmall) else None
 
 
 class NonDeterministic(Exception):

@@ -262,13 +262,26 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
     delivers_thread: str = ""
     """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this
-    id also accepts this task, with the event's `position` and `event_id` as its arguments."""
+    id also accepts this task, with the event's `position` and `event_id` as its arguments. For a turn that
+    waits, it gets the turn's id and a `notice` instead."""
     summarizes_threads: bool = False
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts
     this task, with the `thread` as an argument. Nobody else may submit it."""
     ignores_thread_header: bool = False
     """A request for it at /v1/chat/completions is never a turn. Chat clients send X-Thread-Id with side requests
     too."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TaskNotices(Record, proto="catalog.TaskNotices"):
+    """What a task's user is told instead of a reply. An empty text stands for the default."""
+
+    provider: str = ""
+    """It waits for a provider."""
+    paused: str = ""
+    """It is paused, or its user is suspended."""
+    over_budget: str = ""
+    """It has ended, because a budget is used up. "{renews}" stands for the time at which that renews."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -307,6 +320,8 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     """Positive if the task runs a resident program, which needs this much memory. Only owners create such tasks."""
     traits: TaskTraits = field(default_factory=TaskTraits._absent)
     """Absent for an ordinary task."""
+    notices: TaskNotices = field(default_factory=TaskNotices._absent)
+    """Absent unless its author has replaced a text."""
     app: str = ""
     """The application that registered it, as "module:attribute"."""
 
@@ -2597,6 +2612,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """The turn that has taken this one's message, and holds its reply."""
     is_reset: bool = False
     """The draft replaces the earlier ones with its id. Otherwise it continues them."""
+    waiting_reason: str = ""
+    """On "waiting": the cause, for an operator. A user's token does not get it."""
     finish_reason: str = ""
     """On "end": "length" or "content_filter" if the reply ends where a model was cut off."""
     turn_position: int = 0

@@ -44,16 +44,23 @@ class Deliverer:
         self._links = links
         self._thread_id = provider.name
 
-    async def deliver(self, ctx: Context, position: int, event_id: str) -> None:
-        """Send one event of the user's thread to the linked address."""
+    async def deliver(self, ctx: Context, position: int, event_id: str, notice: str = "") -> None:
+        """Send one event of the user's thread to the linked address, or else the notice of the turn with that id."""
+        event = ThreadEvent(type="waiting", text=notice) if notice else await self._read(ctx, position, event_id)
+        if event is None:
+            return
+        details = await ctx.state.get(self._links.details_key, {})
+        for part in _parts_of(event, self._provider.text_chars_max):
+            await ctx.step("send", self._send, part, details)
+
+    async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
+        """Return a stored event, unless it must no longer be sent."""
         events = await ctx.threads.get(self._thread_id).events(before=position + 1, limit=1)
         if not events or events[0].id != event_id:
-            return  # The thread has been deleted.
+            return None  # The thread has been deleted.
         if events[0].type == "approval" and not await ctx.step("check", self._is_open, event_id):
-            return  # A message that crossed it has withdrawn it, or it was answered elsewhere.
-        details = await ctx.state.get(self._links.details_key, {})
-        for part in _parts_of(events[0], self._provider.text_chars_max):
-            await ctx.step("send", self._send, part, details)
+            return None  # A message that crossed it has withdrawn it, or it was answered elsewhere.
+        return events[0]
 
     async def _is_open(self, approval_id: str) -> bool:
         page = await current_context().threads.get(self._thread_id)._page(0, 1)

@@ -27,6 +27,14 @@ T = TypeVar("T")
 REALLOCATE_S = 0.2
 
 
+class BudgetSpent(QuotaExceeded):
+    """A daily or monthly budget is used up until its period ends."""
+
+    def __init__(self, message: str, retry_after_s: float, *, renews_unix_ms: int) -> None:
+        super().__init__(message, retry_after_s)
+        self.renews_unix_ms = renews_unix_ms
+
+
 class Ledger(Protocol):
     """The part of `InstanceQuotas` that an attempt uses."""
 
@@ -74,6 +82,8 @@ class AttemptQuotas:
         self._waits = 0
         self.tokens_charged = self.output_tokens = self.cached_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
+        self.budget_renews_unix_ms = 0
+        """Set while the latest model call stands refused by a used-up budget."""
 
     def close(self) -> None:
         """Return the allocation. Charge open calls what they last reported."""
@@ -167,7 +177,12 @@ class AttemptQuotas:
     async def _reserve(self, call: ReserveTokens, is_forced: bool) -> str:
         usage = call.usage.to_proto()
         request = self._request(task=self._assignment.name, model=call.model, usage=usage, is_sent=is_forced)
-        return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
+        self.budget_renews_unix_ms = 0
+        try:
+            return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
+        except BudgetSpent as error:
+            self.budget_renews_unix_ms = error.renews_unix_ms
+            raise
 
     def _request(self, **fields: Any) -> ReserveQuota:
         task = self._assignment

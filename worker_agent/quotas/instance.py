@@ -17,8 +17,9 @@ from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import TASK_RESOURCES, TTL_S_MAX
+from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
 from coordinator.features.quotas.policy import Amounts, Subject
+from worker_agent.quotas.attempt import BudgetSpent
 from worker_agent.quotas.rates import USERS_MAX, UserRates
 from worker_agent.runtime.requests import ReserveTokens
 
@@ -135,6 +136,10 @@ class InstanceQuotas:
 
     def _accept(self, decision: QuotaDecision) -> str:
         if not decision.allowed:
-            raise QuotaExceeded(decision.reason, min(decision.throttle_delay_ms / 1000, RECHECK_S_MAX))
+            delay_s = decision.throttle_delay_ms / 1000
+            # The delay is short if only open reservations are in the way, because they may cost less than they hold.
+            if decision.limit_name in BUDGETS and delay_s > RECHECK_S_MAX:
+                raise BudgetSpent(decision.reason, RECHECK_S_MAX, renews_unix_ms=round(1000 * decision.retry_after))
+            raise QuotaExceeded(decision.reason, min(delay_s, RECHECK_S_MAX))
         self._open.add(decision.reservation_id)
         return decision.reservation_id

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict,
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.features.tasks import model
+from coordinator.features.tasks.notices import NoticeKind, parse_notices
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
 from worker_agent.sdk.handler import Handler
@@ -48,6 +49,9 @@ class TaskOptions(TypedDict, total=False):
     mcp: bool | Literal["quick", "task"]
     """Offer it as a tool at /mcp. A call returns an MCP task if the client supports those. With "quick", the call waits
     for the result instead. With "task", clients without MCP tasks are refused."""
+    notices: Mapping[NoticeKind, str]
+    """Your own texts for a user whose turn waits for a "provider", is "paused", or ends "over_budget". In the last,
+    "{renews}" stands for the time at which the budget renews."""
     summarize: bool | Summarizer
     """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
     `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far
@@ -447,6 +451,8 @@ class App:
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )
+        if "notices" in options:
+            definition.notices.CopyFrom(parse_notices(options["notices"]))
         if definition.on_busy and not definition.serial:
             raise ValueError(f"task {definition.name!r} has on_busy but is not serial; add serial=True")
         summarize = options.get("summarize", serial == "thread")

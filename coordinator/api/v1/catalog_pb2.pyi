@@ -109,7 +109,8 @@ class TaskTraits(_message.Message):
     """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
     delivers_thread: _builtins.str
     """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this id
-    also accepts this task, with the event's `position` and `event_id` as its arguments.
+    also accepts this task, with the event's `position` and `event_id` as its arguments. For a turn that waits, it
+    gets the turn's id and a `notice` instead.
     """
     summarizes_threads: _builtins.bool
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts this task,
@@ -157,6 +158,7 @@ class TaskDefinition(_message.Message):
     IS_SERIAL_IN_THREAD_FIELD_NUMBER: _builtins.int
     RESIDENT_MEMORY_MB_FIELD_NUMBER: _builtins.int
     TRAITS_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     APP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
@@ -194,6 +196,10 @@ class TaskDefinition(_message.Message):
     def traits(self) -> Global___TaskTraits:
         """Absent for an ordinary task."""
 
+    @_builtins.property
+    def notices(self) -> Global___TaskNotices:
+        """Absent unless its author has replaced a text."""
+
     def __init__(
         self,
         *,
@@ -213,11 +219,12 @@ class TaskDefinition(_message.Message):
         is_serial_in_thread: _builtins.bool = ...,
         resident_memory_mb: _builtins.int = ...,
         traits: Global___TaskTraits | None = ...,
+        notices: Global___TaskNotices | None = ...,
         app: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["traits", b"traits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["notices", b"notices", "traits", b"traits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "mcp", b"mcp", "name", b"name", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s", "traits", b"traits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "mcp", b"mcp", "name", b"name", "notices", b"notices", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s", "traits", b"traits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -828,3 +835,33 @@ class DeleteDefinitionsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteDefinitionsResponse: _TypeAlias = DeleteDefinitionsResponse  # noqa: Y015
+
+@_typing.final
+class TaskNotices(_message.Message):
+    """What a task's user is told instead of a reply. An empty text stands for the default."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    OVER_BUDGET_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    """It waits for a provider."""
+    paused: _builtins.str
+    """It is paused, or its user is suspended."""
+    over_budget: _builtins.str
+    """It has ended, because a budget is used up. "{renews}" stands for the time at which that renews."""
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        paused: _builtins.str = ...,
+        over_budget: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["over_budget", b"over_budget", "paused", b"paused", "provider", b"provider"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TaskNotices: _TypeAlias = TaskNotices  # noqa: Y015

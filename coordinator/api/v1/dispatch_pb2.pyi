@@ -614,6 +614,7 @@ class AttemptResult(_message.Message):
     ERROR_CODE_FIELD_NUMBER: _builtins.int
     FINISH_REASON_FIELD_NUMBER: _builtins.int
     RESIDENT_FIELD_NUMBER: _builtins.int
+    BUDGET_RENEWS_UNIX_MS_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -638,6 +639,8 @@ class AttemptResult(_message.Message):
     """See Task."""
     resident: _builtins.str
     """Set with RELEASED if the task must go on where this resident of its user runs."""
+    budget_renews_unix_ms: _builtins.int
+    """Set with `throttle` if a daily or monthly budget is used up: when it renews."""
     @_builtins.property
     def wait(self) -> _task_pb2.WakeCondition:
         """Set with SUSPENDED."""
@@ -658,10 +661,11 @@ class AttemptResult(_message.Message):
         error_code: _builtins.str = ...,
         finish_reason: _builtins.str = ...,
         resident: _builtins.str = ...,
+        budget_renews_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1775,12 +1775,15 @@ class TaskUpdate(_message.Message):
     TASK_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WAITING_REASON_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     QUESTIONS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The subscription."""
     waiting_reason: _builtins.str
     """The task has begun to wait for a provider, or was paused. See TaskInfo."""
+    notice: _builtins.str
+    """The same in plain words for its user. It is not repeated if only the cause changes."""
     @_builtins.property
     def output(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskOutput]:
         """In order."""
@@ -1809,12 +1812,13 @@ class TaskUpdate(_message.Message):
         task: Global___TaskInfo | None = ...,
         error: _cluster_pb2.ErrorDetail | None = ...,
         waiting_reason: _builtins.str = ...,
+        notice: _builtins.str = ...,
         events: _abc.Iterable[_thread_pb2.ThreadEvent] | None = ...,
         questions: _abc.Iterable[Global___TaskQuestion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "events", b"events", "number", b"number", "output", b"output", "questions", b"questions", "task", b"task", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "events", b"events", "notice", b"notice", "number", b"number", "output", b"output", "questions", b"questions", "task", b"task", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

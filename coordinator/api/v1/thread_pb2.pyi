@@ -43,6 +43,7 @@ class ThreadEvent(_message.Message):
     ERROR_CODE_FIELD_NUMBER: _builtins.int
     TAKER_FIELD_NUMBER: _builtins.int
     IS_RESET_FIELD_NUMBER: _builtins.int
+    WAITING_REASON_FIELD_NUMBER: _builtins.int
     FINISH_REASON_FIELD_NUMBER: _builtins.int
     TURN_POSITION_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
@@ -97,6 +98,8 @@ class ThreadEvent(_message.Message):
     """The turn that has taken this one's message, and holds its reply."""
     is_reset: _builtins.bool
     """The draft replaces the earlier ones with its id. Otherwise it continues them."""
+    waiting_reason: _builtins.str
+    """On "waiting": the cause, for an operator. A user's token does not get it."""
     finish_reason: _builtins.str
     """On "end": "length" or "content_filter" if the reply ends where a model was cut off."""
     turn_position: _builtins.int
@@ -151,6 +154,7 @@ class ThreadEvent(_message.Message):
         error_code: _builtins.str = ...,
         taker: _builtins.str = ...,
         is_reset: _builtins.bool = ...,
+        waiting_reason: _builtins.str = ...,
         finish_reason: _builtins.str = ...,
         turn_position: _builtins.int = ...,
         superseded_by: _builtins.int = ...,
@@ -163,7 +167,7 @@ class ThreadEvent(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -783,6 +787,7 @@ class TurnRow(_message.Message):
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OPEN_CALLS_FIELD_NUMBER: _builtins.int
     SUMMARY_ARGUMENTS_FIELD_NUMBER: _builtins.int
+    HAS_NOTICE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     position: _builtins.int
@@ -799,6 +804,8 @@ class TurnRow(_message.Message):
     """A later message has withdrawn its approval, and cancelled it."""
     summary_arguments: _builtins.str
     """If its handler has said that the history is too long: further arguments of the summary task, as a JSON object."""
+    has_notice: _builtins.bool
+    """Its channel has been given a notice that it waits."""
     @_builtins.property
     def approvals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The positions of its open approvals, by signal."""
@@ -820,10 +827,11 @@ class TurnRow(_message.Message):
         is_withdrawn: _builtins.bool = ...,
         open_calls: _abc.Iterable[_builtins.str] | None = ...,
         summary_arguments: _builtins.str = ...,
+        has_notice: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

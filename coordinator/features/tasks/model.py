@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.model.keys import JOURNAL_PREFIX, SYSTEM_PREFIX, key_hash
+from coordinator.features.tasks.notices import QUOTA_TOO_SMALL, QUOTA_TOO_SMALL_TEXT
 
 T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
@@ -117,6 +118,8 @@ def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:
 
     Exception text is withheld, because it can contain secrets. The message has the task's id for an operator instead.
     """
+    if task.error_code == QUOTA_TOO_SMALL:  # Its text has advice for the operator.
+        return task.error_code, QUOTA_TOO_SMALL_TEXT
     if task.error_code:
         return task.error_code, task.error
     if task.state == task_pb2.TASK_STATE_CANCELLED:

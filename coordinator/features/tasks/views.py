@@ -14,7 +14,8 @@ from coordinator.features.tasks import model
 
 WAITS_LISTED = 5
 """A list names this many of the signals and children that a task waits for, so that it fits into one message."""
-_ABOUT_OTHERS = re.compile(rf"(?s); other tasks queued at .*|(?<=it awaits the result) of task .*|{model.CAUSE}.*")
+_FOR_OPERATORS = re.compile(r"(?s); (?!the next attempt).*|(?<=it awaits the result) of task .*")
+"""What follows a waiting reason's first "; " is a cause, advice, or about other users."""
 
 
 def publish(task: Task) -> TaskInfo:
@@ -177,7 +178,7 @@ def for_user(task: TaskInfo) -> TaskInfo:
     if task.error:
         shown.error_code, shown.error = model.user_error(task)
     if task.waiting_reason:
-        shown.waiting_reason = _ABOUT_OTHERS.sub("", task.waiting_reason)
+        shown.waiting_reason = _FOR_OPERATORS.sub("", task.waiting_reason)
     if task.trace_context:
         shown.trace_context.update(task.trace_context)
     for attempt in task.attempts:

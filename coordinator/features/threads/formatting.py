@@ -24,6 +24,8 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
     elif event.type == "answer":
         missing = "withdrawn by a later message" if event.is_withdrawn else "none was given"
         lines = [f"{event.value} from {event.sender}" if event.value else missing]
+    elif event.type == "waiting":
+        lines = [event.text, event.waiting_reason]
     elif event.type == "rewind":
         tools = f"; these tools had run: {', '.join(event.tool_names)}" if event.tool_names else ""
         lines = [f"back to before position {event.covers.start}{tools}"]

@@ -23,6 +23,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
+from coordinator.features.tasks.model import user_error
 from coordinator.features.tasks.router import TaskRouter, task_result
 from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import check_thread_id
@@ -205,11 +206,11 @@ class _Reply:
             if text:
                 await self.response.write(self._delta({"content": text}))
             # The protocol has no place for these, so they are shown as reasoning.
-            notes = [describe_question(self._task_id, each) for each in update.questions]
-            if update.waiting_reason:
-                notes.append(update.waiting_reason)
-            for note in notes:
+            for question in update.questions:
+                note = describe_question(self._task_id, question)
                 await self.response.write(self._delta({"reasoning_content": f"[{note}]\n"}))
+            if update.notice:
+                await self.response.write(self._notice(update.notice))
 
         await self.response.write(self._delta({"role": "assistant", "content": ""}))
         task = await self._follow(send)
@@ -232,6 +233,9 @@ class _Reply:
 
     async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
+        if task.state == task_pb2.TASK_STATE_FAILED:
+            _, message = user_error(task)  # A chat client shows it as it is.
+            raise TaskFailed(message)
         stored = task_result(task)
         large = parse_reference(stored)
         if large:
@@ -257,6 +261,13 @@ class _Reply:
 
     def _delta(self, delta: dict[str, str], finish_reason: str | None = None) -> bytes:
         return self._chunk([{"index": 0, "delta": delta, "finish_reason": finish_reason}])
+
+    def _notice(self, text: str) -> bytes:
+        """Encode a notice. It is not content, because the client would send that back as part of the history."""
+        choice = {"index": 0, "delta": {"reasoning_content": f"[{text}]\n"}, "finish_reason": None}
+        # Open WebUI folds reasoning away, but shows this field above the reply.
+        status = {"type": "status", "data": {"description": text, "done": True}}
+        return self._chunk([choice], event=status)
 
     def _chunk(self, choices: list[object], **fields: object) -> bytes:
         head = {"id": self._task_id, "object": "chat.completion.chunk", "created": self._created, "model": self._model}

@@ -288,7 +288,8 @@ class TaskRoutes:
                 async for update in updates:
                     events = list(map(encode_output, update.output))
                     if update.waiting_reason:
-                        events.append(encode_event("waiting", schema.encode({"reason": update.waiting_reason})))
+                        waiting = {"reason": update.waiting_reason, "notice": update.notice}
+                        events.append(encode_event("waiting", schema.encode(waiting)))
                     if update.HasField("task") and not parse_reference(update.task.result):
                         events.append(encode_event("done", schema.encode(schema.Task.from_proto(update.task))))
                     if events:

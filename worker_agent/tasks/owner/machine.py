@@ -61,6 +61,7 @@ from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
+from worker_agent.tasks.owner.threads.notices import ChannelNotices
 from worker_agent.tasks.owner.threads.reader import ThreadReader
 from worker_agent.tasks.owner.threads.rewinds import Rewinds
 from worker_agent.tasks.owner.threads.summaries import Summaries
@@ -111,7 +112,10 @@ class Owner:
         self.transcripts = Transcripts(context, sequences=self.sequences, outbox=self.outbox, followers=self.followers)
         self.summaries = Summaries(context, table=self.table, outbox=self.outbox, transcripts=self.transcripts)
         self.turns = Turns(self.transcripts, self.summaries)
-        self.reasons = Reasons(context.dispatcher, homes=self.homes, table=self.table, residents=self.residents)
+        self.reasons = Reasons(context, homes=self.homes, table=self.table, residents=self.residents)
+        self.notices = ChannelNotices(
+            context, table=self.table, timers=self.timers, transcripts=self.transcripts, reasons=self.reasons
+        )
         self.queries = Queries(context, table=self.table, reasons=self.reasons)
         self.lines = Lines()
         self.placement = Placement(
@@ -203,6 +207,7 @@ class Owner:
             residents=self.residents,
             retention=self.retention,
             thread_deletion=self.thread_deletion,
+            notices=self.notices,
         )
 
     def _build_attempts(self) -> None:
@@ -217,6 +222,7 @@ class Owner:
             followers=self.followers,
             residents=self.residents,
             awaits=self.awaits,
+            notices=self.notices,
         )
         commits = Commits(
             context,

@@ -219,7 +219,7 @@ class FollowStream:
 
 
 def _restrict_to_user(update: TaskUpdate) -> None:
-    if update.waiting_reason:  # Its cause is the text of an exception.
-        update.waiting_reason = update.waiting_reason.partition(model.CAUSE)[0]
+    if update.waiting_reason:  # It has the text of an exception, or advice for an operator.
+        update.waiting_reason = update.notice
     if update.HasField("task"):
         update.task.CopyFrom(views.for_user(update.task))

@@ -6,21 +6,29 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from openai import OpenAI
+from openai import InternalServerError, OpenAI
 
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
+from tests.support.waiting import wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
-from worker_agent.testing import StandInModel
+from worker_agent.testing import HttpError, ModelReply, ModelRequest, StandInModel
 
 pytestmark = pytest.mark.full
 HI: Any = {"role": "user", "content": "hi"}
 
 
+def reply_to(request: ModelRequest) -> str | ModelReply | HttpError:
+    if request.prompt == "spend":
+        return ModelReply("Done", input_tokens=100_000)
+    return HttpError(503, retry_after_s=900) if request.prompt == "outage" else "Hello there"
+
+
 @pytest.fixture(scope="module")
 def model() -> Iterator[StandInModel]:
-    with StandInModel(default="Hello there", context_tokens=8_000) as running:
+    with StandInModel(default=reply_to, context_tokens=8_000) as running:
         yield running
 
 
@@ -77,3 +85,24 @@ def test_a_side_request_is_metered_and_touches_no_thread(cluster: LocalCluster) 
     assert reply.usage
     assert reply.usage.total_tokens > 0
     assert not cluster.client().threads.list(user="cat").threads
+
+
+def test_a_stream_says_that_it_waits_for_the_provider(cluster: LocalCluster) -> None:
+    messages: Any = [{"role": "user", "content": "outage"}]
+    with (
+        chat_client(cluster, "dan") as client,
+        client.chat.completions.create(model="ask", messages=messages, stream=True) as chunks,
+    ):
+        told = next(each for each in chunks if each.choices[0].delta.model_extra)
+    assert told.choices[0].delta.model_extra == {"reasoning_content": f"[{DEFAULTS['provider']}]\n"}
+    cluster.client().tasks.handle(told.id).cancel()
+
+
+def test_a_user_over_budget_is_told_when_it_renews(cluster: LocalCluster) -> None:
+    quotas = cluster.client().quotas
+    quotas.set("user", "eve", limits={"tokens_per_month": 100_000})
+    wait_until(lambda: "tokens_per_month" in quotas.usage("eve").accounts[0].limits, "the limit applies")
+    with chat_client(cluster, "eve") as client:
+        client.chat.completions.create(model="ask", messages=[{"role": "user", "content": "spend"}])
+        with pytest.raises(InternalServerError, match=r"It renews on 1 \w+ at 00:00 UTC"):
+            client.chat.completions.create(model="ask", messages=[HI])

@@ -31,6 +31,7 @@ from coordinator.client import (
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all, wait_for_instances
 from tests.support.faults.freezing import frozen
@@ -244,7 +245,7 @@ def test_a_stream_tells_a_user_of_an_outage_without_its_cause(cluster: LocalClus
     with urlopen(Request(url, body, headers), timeout=WAIT_S) as stream:
         assert b"event: waiting\n" in stream
         reason = json.loads(stream.readline().removeprefix(b"data: "))["reason"]
-        assert reason == "it waits for a provider, and is retried for up to an hour"
+        assert reason == DEFAULTS["provider"]
         flag.touch()
         assert b'"result": "sent"' in stream.read()
 

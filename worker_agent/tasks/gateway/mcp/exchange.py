@@ -283,7 +283,7 @@ class Exchange:
     def _notes(self, task_id: str, update: task_pb2.TaskUpdate, questions: list[task_pb2.TaskQuestion]) -> list[str]:
         """Return the progress messages for an update. A client that cannot ask its user is told how to answer."""
         notes = [_text(each.value) for each in update.output if each.value]
-        notes.append(update.waiting_reason)
+        notes.append(update.notice)
         if not self._may_ask:
             notes += [describe_question(task_id, each) for each in questions]
         return [note for note in notes if note]

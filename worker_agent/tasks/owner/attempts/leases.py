@@ -12,6 +12,8 @@ from itertools import islice
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
+from coordinator.features.tasks.notices import OVER_BUDGET, over_budget_text
+from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance
 from worker_agent.tasks.owner import lifecycle
@@ -25,6 +27,7 @@ from worker_agent.tasks.owner.reading.reasons import RELATIVES_DEPTH_MAX
 from worker_agent.tasks.owner.residents import Residents, adjust_retry
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads.notices import ChannelNotices
 
 
 class Leases:
@@ -39,6 +42,7 @@ class Leases:
         followers: Followers,
         residents: Residents,
         awaits: Awaits,
+        notices: ChannelNotices,
     ) -> None:
         self._context = context
         self._clock = context.clock
@@ -48,6 +52,7 @@ class Leases:
         self._followers = followers
         self._residents = residents
         self._awaits = awaits
+        self._notices = notices
         self.running: dict[OwnerAttempt, None] = {}
 
     # Starting
@@ -198,6 +203,8 @@ class Leases:
             self._residents.on_attempt_end(entry, task, result)
         elif result.resident:
             result = self._residents.check_wait(entry.home, result, task.attempts[-1].app_version)
+        elif result.budget_renews_unix_ms and self._is_awaited_by_user(task):
+            result = self._over_budget(task, result.budget_renews_unix_ms)
         lifecycle.end_attempt(
             row,
             result,
@@ -217,6 +224,20 @@ class Leases:
             self._placement.place(entry.home, row)
         attempt.pool.after_end(attempt, result)
 
+    def _is_awaited_by_user(self, task: task_pb2.Task) -> bool:
+        """Return whether a task is a turn of a conversation, or may be a chat client's or an MCP client's call."""
+        if task.thread:
+            return True
+        definition = self._context.catalog.tasks.get(task.name)
+        is_offered = definition is not None and bool(definition.chat or definition.mcp)
+        return is_offered and not task.parent_id and not task.schedule
+
+    def _over_budget(self, task: task_pb2.Task, renews_unix_ms: int) -> AttemptResult:
+        """Return the result that ends a turn. Nobody wants its reply only next month."""
+        plausible_ms = min(max(0, renews_unix_ms), self._clock.wall_ms() + 1000 * WAIT_S_MAX)  # An instance sent it.
+        text = over_budget_text(self._context.catalog, task.name, int(plausible_ms))
+        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=text, error_code=OVER_BUDGET)
+
     def _requeue(self, attempt: OwnerAttempt, result: AttemptResult) -> None:
         task = attempt.task
         if any(self._awaits.has_ended(attempt, each) for each in task.wait.children):
@@ -230,16 +251,18 @@ class Leases:
             self.tell_of_obstacle(attempt)
 
     def tell_of_obstacle(self, attempt: OwnerAttempt) -> None:
-        """Wake the readers of a task, of the tasks in line behind it, and of its ancestors."""
+        """Tell the readers and channels of a task, of the tasks in line behind it, and of its ancestors."""
         home = attempt.home
         line = attempt.entry.line
         blocked = islice(line.tasks, SEARCHED_MAX) if line else [attempt.entry]
         for entry in blocked:
             self._followers.notify(home, entry.id)
+            self._notices.check_later(home, entry.id, blocker=attempt.task)
         caller_id = attempt.task.caller_id
         for _ in range(RELATIVES_DEPTH_MAX):
             caller = self._table.row(home, caller_id) if caller_id else None
             if caller is None:
                 return
             self._followers.notify(home, caller_id)
+            self._notices.check_later(home, caller_id, blocker=attempt.task)
             caller_id = caller.task.caller_id

@@ -27,6 +27,7 @@ from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
+from worker_agent.tasks.owner.threads.notices import ChannelNotices
 
 _ROWS_PER_VISIT = 3
 """About how many due timer rows a schedule keeps during a visit."""
@@ -62,6 +63,7 @@ class Wakeups:
         residents: Residents,
         retention: Retention,
         thread_deletion: ThreadDeletion,
+        notices: ChannelNotices,
     ) -> None:
         self._context = context
         self._shard = shard
@@ -74,6 +76,7 @@ class Wakeups:
         self._residents = residents
         self._retention = retention
         self._thread_deletion = thread_deletion
+        self._notices = notices
 
     def fire(self) -> None:
         """Tell the relatives of the tasks that have just ended, and act on the due timers."""
@@ -143,6 +146,9 @@ class Wakeups:
             case TimerKind.THREAD_DELETION:
                 self._timers.delete(home, timer)
                 page.spent_rows += self._thread_deletion.delete_page(home, timer.name)
+            case TimerKind.NOTICE:
+                self._timers.delete(home, timer)
+                self._notices.check(home, timer.name)
             case TimerKind.LOG_DELETION:
                 page.spent_rows += self._retention.delete_log_page(home, timer.name)
             case _:

@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from itertools import islice
+from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
 from coordinator.features.tasks.model import CAUSE
+from coordinator.features.tasks.notices import NoticeKind, notice_text
 from worker_agent.tasks.dispatcher.entries import Phase
-from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.dispatcher.obstacles import cause_of
 from worker_agent.tasks.dispatcher.reasons import why_not_started
 from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt, awaited_ids
@@ -29,47 +31,62 @@ SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
 _AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
 
 
+class Obstacle(NamedTuple):
+    """Why a task cannot go on."""
+
+    kind: NoticeKind
+    """Selects the text for its user."""
+    reason: str
+    """For an operator."""
+
+
 class Reasons:
     """Explains the waits of one shard's tasks."""
 
-    def __init__(self, dispatcher: Dispatcher, *, homes: Homes, table: TaskTable, residents: Residents) -> None:
-        self._dispatcher = dispatcher
+    def __init__(self, context: OwnerContext, *, homes: Homes, table: TaskTable, residents: Residents) -> None:
+        self._context = context
+        self._dispatcher = context.dispatcher
         self._homes = homes
         self._table = table
         self._residents = residents
 
-    def obstacle(self, task: Task, depth: int = 0) -> str:
-        """Describe the outage, pause or suspension that blocks a task or one that it awaits, or return ""."""
+    def obstacle(self, task: Task, depth: int = 0) -> Obstacle | None:
+        """Return the outage, pause or suspension that blocks a task or one that it awaits."""
         home = self._homes.by_name.get(task.user)
         if home and home.is_suspended:
-            return SUSPENDED_REASON
+            return Obstacle("paused", SUSPENDED_REASON)
         entry = self._table.entries.get(task.id)
         if depth < RELATIVES_DEPTH_MAX:
             for child_id in islice(awaited_ids(task, entry), CHILDREN_EXAMINED):
                 child = self._table.row(self._table.gate_of(task.id), child_id)  # Only the same user's.
-                reason = self.obstacle(child.task, depth + 1) if child else ""
-                if reason:
-                    return f"it awaits task {child_id}: {reason}"
+                found = self.obstacle(child.task, depth + 1) if child else None
+                if found:
+                    return Obstacle(found.kind, f"it awaits task {child_id}: {found.reason}")
         if entry is None:
-            return ""
+            return None
         if entry.attempt:
             fault = entry.attempt.report.provider_fault
-            return f"{_AWAITS_PROVIDER}{CAUSE}{fault}" if fault else ""
+            return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{fault}") if fault else None
         return self._queued_obstacle(task, entry)
 
-    def _queued_obstacle(self, task: Task, entry: LiveTask) -> str:
+    def notice(self, task: Task, obstacle: Obstacle) -> str:
+        """Return what a task's user is told of its obstacle."""
+        return notice_text(self._context.catalog, task.name, obstacle.kind)
+
+    def _queued_obstacle(self, task: Task, entry: LiveTask) -> Obstacle | None:
         head = entry.line.head if entry.line else entry
         cause = self._provider_fault(head) if head is not entry else ""
         if cause:
-            return f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
+            reason = f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
+            return Obstacle("provider", reason)
         if task.outage_unix_ms:
             # If no instance could run the retry, the provider is not what the task waits for.
             lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable()
             if not lacks_instance:
-                return f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}"
+                return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}")
         if task.pauses and entry.has_wait:
-            return f"it is paused until the app's code can replay it{CAUSE}{cause_of(task)}"
-        return ""
+            return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause_of(task)}")
+        return None
 
     def _provider_fault(self, entry: LiveTask) -> str:
         """Return why a task waits for a provider, between two attempts or within one, or ""."""
@@ -81,7 +98,7 @@ class Reasons:
         """Explain why an unfinished task is not making progress, or return "" if it is."""
         obstacle = self.obstacle(task)
         if obstacle:
-            return obstacle
+            return obstacle.reason
         entry = self._table.entries.get(task.id)
         if entry and entry.attempt:
             return _running_reason(entry.attempt)

@@ -68,6 +68,7 @@ class TaskFollower(Subscriber):
             self._cursor = OutputCursor(table, home, after=after, watch=partial(followers.watch, self))
         self._durable_source = _OWN_OUTPUT
         self._told_obstacle = ""
+        self._told_notice = ""
         self._told_questions: set[str] = set()
 
     def on_change(self) -> None:
@@ -76,9 +77,11 @@ class TaskFollower(Subscriber):
         elif not self._is_ending:
             # Most changes are no news to a reader without output. Look first, and spare it an empty update.
             told_obstacle = self._told_obstacle
+            told_notice = self._told_notice
             self.pull(TaskUpdate())
             if self._told_obstacle != told_obstacle:
                 self._told_obstacle = told_obstacle  # The reader has not seen that update.
+                self._told_notice = told_notice
                 self._wake(self)
 
     def on_output(self) -> None:
@@ -139,9 +142,13 @@ class TaskFollower(Subscriber):
             source_id = self._cursor.source_id if self._cursor else ""
             self._followers.watch(self, {task.id, source_id or task.id})
         obstacle = self._reasons.obstacle(task)
-        if obstacle and obstacle != self._told_obstacle:  # An obstacle vanishes during each retry, which is no news.
-            update.waiting_reason = obstacle
-            self._told_obstacle = obstacle
+        if obstacle and obstacle.reason != self._told_obstacle:  # It vanishes during each retry, which is no news.
+            update.waiting_reason = obstacle.reason
+            self._told_obstacle = obstacle.reason
+            notice = self._reasons.notice(task, obstacle)
+            if notice != self._told_notice:
+                update.notice = notice
+                self._told_notice = notice
         questions = self._queries.open_questions(self.home, task) if self._cursor else []
         if questions:
             update.questions.extend(each for each in questions if each.id not in self._told_questions)

@@ -10,11 +10,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import TaskUpdate, ThreadCursor
-from coordinator.api.v1.thread_pb2 import ThreadRow, TurnRow
+from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks.model import CAUSE
 from coordinator.features.threads import model
 from worker_agent.tasks.owner.drafts import Draft, Piece
 from worker_agent.tasks.owner.followers import Followers, Subscriber
@@ -33,13 +32,6 @@ class _SentDraft(NamedTuple):
     pieces: list[Piece]
     """The draft's own list. If the draft has another one now, something was retracted."""
     sent_count: int
-
-
-class _Obstacle(NamedTuple):
-    """A turn that waits for a provider or is paused."""
-
-    turn_id: str
-    reason: str
 
 
 class ThreadFollower(Subscriber):
@@ -70,8 +62,9 @@ class ThreadFollower(Subscriber):
         """By turn."""
         self._is_new = True
         """Until it has first caught up, the reader may have a draft from an earlier connection."""
-        self._untold: list[_Obstacle] = []
-        self._known: set[_Obstacle] = set()
+        self._untold: list[ThreadEvent] = []
+        self._told: dict[str, set[str]] = {}
+        """The notices so far, by turn."""
         followers.watch(self, {rows.follower_key(self._thread)})
 
     def on_change(self) -> None:
@@ -90,23 +83,34 @@ class ThreadFollower(Subscriber):
         self._head = head
         turn_ids = {each.id for each in head.turns}
         self._sent = {turn_id: sent for turn_id, sent in self._sent.items() if turn_id in turn_ids}
+        if self._told:
+            self._told = {turn_id: told for turn_id, told in self._told.items() if turn_id in turn_ids}
+            self._untold = [each for each in self._untold if each.turn in turn_ids]
         self._followers.watch(self, {rows.follower_key(self._thread), *turn_ids})
         self._find_obstacles(head)
         self._wake(self)
 
     def _find_obstacles(self, head: ThreadRow) -> None:
-        found = set()
+        """Prepare one `waiting` event for each turn and notice that the reader has not had."""
         for turn in head.turns:
             entry = self._table.entries.get(turn.id)
-            if entry is None or (entry.attempt and not entry.attempt.report.provider_fault):
+            attempt = entry.attempt if entry else None
+            if attempt and not attempt.report.provider_fault and not attempt.awaited:
                 continue
-            reason = self._reasons.obstacle(self._table.row_of(entry).task)
-            if self._scope.user is not None:  # A user must not see the app's exceptions.
-                reason = reason.partition(CAUSE)[0]
-            if reason:
-                found.add(_Obstacle(turn.id, reason))
-        self._untold += sorted(found - self._known)
-        self._known = {each for each in self._known | found if each.turn_id in self._table.entries}
+            # A turn that awaits a child may have left memory.
+            row = self._table.row_of(entry) if entry else self._table.row(self.home, turn.id)
+            obstacle = self._reasons.obstacle(row.task) if row else None
+            if row is None or obstacle is None:
+                continue
+            notice = self._reasons.notice(row.task, obstacle)
+            told = self._told.setdefault(turn.id, set())
+            if notice in told:
+                continue
+            told.add(notice)
+            event = ThreadEvent(type="waiting", turn=turn.id, text=notice)
+            if self._scope.user is None:  # A user must not see the app's exceptions.
+                event.waiting_reason = obstacle.reason
+            self._untold.append(event)
 
     def on_output(self) -> None:
         self.wake_lazily(self)
@@ -127,9 +131,9 @@ class ThreadFollower(Subscriber):
             self._pull_draft(turn, update)
         if length:
             self._is_new = False
-        for obstacle in self._untold:
-            update.events.add(type="waiting", turn=obstacle.turn_id, text=obstacle.reason)
-        self._untold = []
+        if self._untold:
+            update.events.extend(self._untold)
+            self._untold = []
 
     def _pull_events(self, update: TaskUpdate) -> None:
         head = rows.read_head(self.home, self._thread)

@@ -33,6 +33,8 @@ class TimerKind(enum.StrEnum):
     """The name of the resident to wake."""
     THREAD_DELETION = "h"
     """The id of the thread."""
+    NOTICE = "n"
+    """The id of a turn whose channel may have to say that it waits."""
     LOG_DELETION = "d"
     """What follows `log/` in the keys of a deleted task."""
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import Letter
@@ -108,7 +110,7 @@ class Transcripts:
 
         delivery_task = self._context.delivery_tasks.get(thread.id)
         if delivery_task and not event.superseded_by and _is_for_user(event):
-            self._deliver(edit.home, delivery_task, event)
+            self.deliver(edit.home, delivery_task, {"position": event.position, "event_id": event.id})
         return event.position
 
     def append_message(self, edit: ThreadEdit, message: ThreadEvent, *, turn: TurnRow, draft: Draft) -> bool:
@@ -121,8 +123,9 @@ class Transcripts:
         turn.stored_chars += len(without_spaces(message.text))
         return True
 
-    def _deliver(self, home: Home, task_name: str, event: ThreadEvent) -> None:
-        arguments = msgspec.json.encode({"position": event.position, "event_id": event.id}).decode()
+    def deliver(self, home: Home, task_name: str, fields: Mapping[str, object]) -> None:
+        """Submit a channel's delivery task in the current write, once for these arguments."""
+        arguments = msgspec.json.encode(fields).decode()
         submission = TaskSubmission(
             name=task_name,
             user=home.user,

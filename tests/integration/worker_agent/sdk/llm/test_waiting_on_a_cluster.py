@@ -74,7 +74,7 @@ def test_a_thread_shows_the_wait_and_can_stop_it(shop: Shop) -> None:
     order = shop.order(HttpError(503, retry_after_s=900))
     turn = threads.post("small", order, user=order, thread="a")
     with closing(threads.follow("a", user=order)) as events:
-        assert "waits for a provider" in next(each for each in events if each.type == "waiting").text
+        assert "waits for a provider" in next(each for each in events if each.type == "waiting").waiting_reason
     assert threads.stop("a", user=order) == 1
     assert (turn.wait(WAIT_S).state, shop.refunds(order)) == ("cancelled", 1)
 

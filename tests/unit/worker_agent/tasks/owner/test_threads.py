@@ -15,6 +15,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRow
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import QueueFull
 from coordinator.common.model.scope import Scope
+from coordinator.features.tasks.notices import DEFAULTS
 from coordinator.features.threads import model
 from coordinator.features.threads.drafts import Drafts
 from tests.support.drivers.owner import Fleet
@@ -121,9 +122,8 @@ def test_a_users_reader_is_told_of_an_outage_without_its_cause(fleet: Fleet) -> 
     follower.on_change()
     fleet.finish("OUTAGE", error="503 from a secret host")
     follower.pull(update := TaskUpdate())
-    assert [each.text for each in update.events if each.type == "waiting"] == [
-        "it waits for a provider, and is retried for up to an hour"
-    ]
+    told = [(each.text, each.waiting_reason) for each in update.events if each.type == "waiting"]
+    assert told == [(DEFAULTS["provider"], "")]
 
 
 def test_a_turn_costs_the_same_in_a_thread_of_100_000_messages(fleet: Fleet) -> None:

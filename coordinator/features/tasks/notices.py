@@ -1,0 +1,52 @@
+"""What a user is told while a turn waits, or when it cannot be paid for. Pure.
+
+Invariant: a default text is a whole sentence for an end user. It names no task, command or cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Literal, TypeAlias
+
+from coordinator.api.v1.catalog_pb2 import Catalog, TaskNotices
+
+NoticeKind: TypeAlias = Literal["provider", "paused", "over_budget"]
+
+TEXT_CHARS_MAX = 500
+DEFAULTS: dict[NoticeKind, str] = {
+    "provider": "A service that I need is not available right now. I will keep trying, and answer when it is back.",
+    "paused": "I cannot continue right now. Your message is saved, and I will answer when I can.",
+    "over_budget": "The usage limit has been reached. It renews on {renews}. Please write again then.",
+}
+OVER_BUDGET = "over_budget"
+"""The error code of a turn that a used-up budget has ended."""
+QUOTA_TOO_SMALL = "quota_exceeded"
+"""The error code of a task that needs more than a quota can ever allow."""
+QUOTA_TOO_SMALL_TEXT = "This request is beyond what the usage limit allows."
+
+
+def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:
+    """Check an author's texts. Raises ValueError."""
+    for kind, text in texts.items():
+        if kind not in DEFAULTS:
+            raise ValueError(f"unknown notice {kind!r}; use {', '.join(DEFAULTS)}")
+        if not isinstance(text, str) or not text.strip() or len(text) > TEXT_CHARS_MAX:
+            raise ValueError(f"notice {kind!r} is {text!r:.100}; use a text of 1 to {TEXT_CHARS_MAX} characters")
+    return TaskNotices(
+        provider=texts.get("provider", ""), paused=texts.get("paused", ""), over_budget=texts.get("over_budget", "")
+    )
+
+
+def notice_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
+    """Return the author's text for a task, or else the default."""
+    definition = catalog.tasks.get(task_name)
+    own_text: str = getattr(definition.notices, kind) if definition else ""
+    return own_text[:TEXT_CHARS_MAX] or DEFAULTS[kind]
+
+
+def over_budget_text(catalog: Catalog, task_name: str, renews_unix_ms: int) -> str:
+    """Return the text that says when a budget renews."""
+    renews = datetime.fromtimestamp(round(renews_unix_ms / 1000), UTC)
+    text = notice_text(catalog, task_name, "over_budget")
+    return text.replace("{renews}", f"{renews.day} {renews:%B at %H:%M} UTC")

@@ -1,0 +1,116 @@
+"""What the user of a turn that waits, or is over budget, is told."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
+from coordinator.api.v1.task_pb2 import Task, TaskOutput, TaskUpdate, ThreadCursor
+from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.scope import Scope
+from coordinator.features.tasks import model, views
+from coordinator.features.tasks.notices import DEFAULTS
+from tests.support.drivers.owner import POOL, Fleet
+from worker_agent import App
+from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
+
+
+@pytest.fixture
+def fleet() -> Fleet:
+    """The thread "sms" has a channel, whose deliveries run in a pool of their own."""
+    fleet = Fleet()
+    fleet.state_settings = StateSettings()
+    delivery = fleet.catalog.tasks["deliver"]
+    delivery.name = "deliver"
+    delivery.pool = "channels"
+    delivery.traits.delivers_thread = "sms"
+    fleet.failover()
+    fleet.attach(slots=2, pool=POOL)
+    return fleet
+
+
+def post(fleet: Fleet, task: str = "work") -> str:
+    return fleet.submit(task, user="ann", thread="sms", message={"text": "hi"})
+
+
+def notices_sent(fleet: Fleet) -> list[str]:
+    deliveries = [fleet.task(each.id) for each in fleet.worker.owner.table.entries.values() if each.name == "deliver"]
+    arguments = [json.loads(each.arguments) for each in deliveries]
+    return [each["notice"] for each in arguments if "notice" in each]
+
+
+def fail_for(fleet: Fleet, outcome: str, seconds: int) -> None:
+    for _ in range(seconds):
+        while fleet.assigned:
+            fleet.finish(outcome, error="use ctx.patched")
+        fleet.wait(1)
+
+
+@pytest.mark.parametrize(("outcome", "text"), [("OUTAGE", DEFAULTS["provider"]), ("PAUSED", DEFAULTS["paused"])])
+def test_a_channel_is_told_once_within_ten_seconds(fleet: Fleet, outcome: str, text: str) -> None:
+    """Failovers neither lose the notice nor repeat it, and a message in line gets none of its own."""
+    post(fleet, "chat")
+    if outcome == "OUTAGE":
+        post(fleet, "chat")
+    fail_for(fleet, outcome, 2)
+    fleet.failover()
+    fail_for(fleet, outcome, 7)
+    assert notices_sent(fleet) == [text]
+    fleet.failover()
+    fail_for(fleet, outcome, 40)
+    assert notices_sent(fleet) == [text]
+
+
+def test_a_channel_is_not_told_of_a_short_fault(fleet: Fleet) -> None:
+    post(fleet)
+    fleet.assigned[0].report(provider_fault="HTTP 503")
+    fleet.wait(1)
+    fleet.assigned[0].report(provider_fault="")
+    fleet.wait(10)
+    assert not notices_sent(fleet)
+
+
+def test_everybody_gets_the_authors_text_once_for_a_wait_inside_a_step(fleet: Fleet) -> None:
+    """A change of the cause is no news."""
+    fleet.catalog.tasks["work"].notices.provider = "Einen Moment."
+    fleet.deploy()
+    turn = post(fleet)
+    owner = fleet.worker.owner
+    cursor = ThreadCursor(thread="sms", after=1)
+    followers = [
+        owner.follow_thread(owner.home("ann"), cursor, scope=Scope("ann"), wake=lambda _: None),
+        owner.follow_task(*owner.find(turn), after=TaskOutput(), wake=lambda _: None),
+    ]
+    followers[0].on_change()
+    told = []
+    for fault in ("HTTP 503", "HTTP 429"):
+        fleet.assigned[0].report(provider_fault=fault)
+        fleet.wait(4)
+        for follower in followers:
+            update = TaskUpdate()
+            follower.pull(update)
+            told += [each.text for each in update.events if each.type == "waiting"]
+            told += filter(None, [update.notice])
+    assert told + notices_sent(fleet) == ["Einen Moment."] * 3
+
+
+def test_a_used_up_budget_ends_a_turn_and_delays_other_tasks(fleet: Fleet) -> None:
+    fleet.catalog.tasks["work"].notices.over_budget = "Wait until {renews}."
+    fleet.deploy()
+    tasks = [post(fleet), fleet.submit(user="bob")]
+    for _ in tasks:
+        fleet.finish("RELEASED", throttle=THROTTLE_SCOPE_USER, retry_after_s=10, budget_renews_unix_ms=86_400_000)
+    assert fleet.states(*tasks) == "failed waiting"
+    assert model.user_error(fleet.task(tasks[0])) == ("over_budget", "Wait until 2 January at 00:00 UTC.")
+
+
+def test_a_user_reads_no_advice_for_operators() -> None:
+    task = Task(waiting_reason=SUSPENDED_REASON, error="see `clusterctl quota set`", error_code="quota_exceeded")
+    assert "clusterctl" not in str(views.for_user(views.publish(task)))
+
+
+def test_an_unknown_notice_is_refused() -> None:
+    with pytest.raises(ValueError, match="provider, paused, over_budget"):
+        App().task(lambda: None, name="a", notices={"outage": "x"})  # type: ignore[call-overload]

@@ -1,0 +1,65 @@
+"""Tell a channel's user that a turn waits. Pure.
+
+A reader that follows a thread gets a `waiting` event at once. A channel has no reader, so the owner gives the same text
+to its delivery task. The text is never stored in the thread, and so never reaches a model.
+
+Invariant: a turn gets at most one such message, because `TurnRow.has_notice` is set in the write that submits it.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.task_pb2 import Task
+from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.reading.reasons import Obstacle, Reasons
+from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
+from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads.transcript import Transcripts
+
+DELAY_MS = 5_000
+"""A message cannot be taken back, so none is sent for a fault that is over by then."""
+
+
+class ChannelNotices:
+    """Sends the notices of one shard's turns."""
+
+    def __init__(
+        self, context: OwnerContext, *, table: TaskTable, timers: Timers, transcripts: Transcripts, reasons: Reasons
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._timers = timers
+        self._transcripts = transcripts
+        self._reasons = reasons
+
+    def check_later(self, home: Home, task_id: str, *, blocker: Task) -> None:
+        """Arrange for `check` of a task that `blocker` may be holding up. That can be the task itself."""
+        row = self._table.row(home, task_id) if self._context.delivery_tasks else None
+        if row is None or row.task.thread not in self._context.delivery_tasks:
+            return
+        if task_id != blocker.id and row.task.thread == blocker.thread:  # The blocker's own notice covers it.
+            return
+        found = rows.find_turn(home, row.task)
+        if found and not found.turn.has_notice:
+            # If a retry is running at that time, its failure leads to another check at once.
+            since_ms = blocker.outage_unix_ms or self._context.clock.wall_ms()
+            self._timers.put(home, TimerKey(since_ms + DELAY_MS, TimerKind.NOTICE, task_id))
+
+    def check(self, home: Home, task_id: str) -> None:
+        """Send a turn's notice if it still waits."""
+        row = self._table.row(home, task_id)
+        found = rows.find_turn(home, row.task) if row else None
+        if row is None or found is None or found.turn.has_notice or found.turn.superseded_by:
+            return
+        obstacle = self._reasons.obstacle(row.task)
+        # A paused turn has no obstacle while it is tried again, which takes up most of its first seconds.
+        if obstacle is None and row.task.pauses:
+            obstacle = Obstacle("paused", reason="")
+        delivery_task = self._context.delivery_tasks.get(row.task.thread)
+        if obstacle is None or delivery_task is None:
+            return
+        found.turn.has_notice = True
+        self._transcripts.save(self._transcripts.begin(home, found.head))
+        arguments = {"position": 0, "event_id": task_id, "notice": self._reasons.notice(row.task, obstacle)}
+        self._transcripts.deliver(home, delivery_task, arguments)
