@@ -37,6 +37,7 @@ from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.operations.endings import Endings
 from worker_agent.tasks.owner.operations.expiry import Expiry
 from worker_agent.tasks.owner.operations.inbox import Inbox
+from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.operations.suspension import Suspension
 from worker_agent.tasks.owner.operations.wakeups import Wakeups
@@ -61,7 +62,6 @@ from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
-from worker_agent.tasks.owner.threads.notices import ChannelNotices
 from worker_agent.tasks.owner.threads.reader import ThreadReader
 from worker_agent.tasks.owner.threads.rewinds import Rewinds
 from worker_agent.tasks.owner.threads.summaries import Summaries

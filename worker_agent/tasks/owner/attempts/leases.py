@@ -21,13 +21,13 @@ from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.reasons import RELATIVES_DEPTH_MAX
 from worker_agent.tasks.owner.residents import Residents, adjust_retry
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
-from worker_agent.tasks.owner.threads.notices import ChannelNotices
 
 
 class Leases:

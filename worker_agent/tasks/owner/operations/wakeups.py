@@ -15,6 +15,7 @@ from coordinator.common.model.keys import TIMER_PREFIX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.expiry import Expiry
+from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.requests import Recheck
@@ -27,7 +28,6 @@ from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
-from worker_agent.tasks.owner.threads.notices import ChannelNotices
 
 _ROWS_PER_VISIT = 3
 """About how many due timer rows a schedule keeps during a visit."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import pytest
 
@@ -112,5 +113,6 @@ def test_a_user_reads_no_advice_for_operators() -> None:
 
 
 def test_an_unknown_notice_is_refused() -> None:
+    texts: Any = {"outage": "x"}
     with pytest.raises(ValueError, match="provider, paused, over_budget"):
-        App().task(lambda: None, name="a", notices={"outage": "x"})  # type: ignore[call-overload]
+        App().task(lambda: None, name="a", notices=texts)
