@@ -25,6 +25,8 @@ Json = dict[str, Any]
 
 POSITION_KEY = "threadPosition"
 """Where the client's `state` says how much of which thread it has seen."""
+_NOTICE_PREFIX = "notice/"
+"""Begins the id of a message that says that a turn waits. It is no reply, and the next snapshot removes it."""
 _APPROVAL_SCHEMA = {
     "type": "object",
     "properties": {"approved": {"type": "boolean"}, "reason": {"type": "string"}},
@@ -40,7 +42,7 @@ def read_copy(body: RunAgentInput, thread: Thread) -> Copy | None:
         if each.role == "user":
             asked.append(each)
             reply_ids = []
-        elif each.role in ("assistant", "tool"):
+        elif each.role in ("assistant", "tool") and not each.id.startswith(_NOTICE_PREFIX):
             reply_ids.append(each.id)
     if not asked:
         return None
@@ -143,6 +145,7 @@ class Renderer:
         self._reasoning_id = next((each.id for each in reversed(own) if each.role == "reasoning"), "")
         """The client's last reasoning message."""
         self._drafts = Drafts()
+        self._notice_count = 0
         self._open: dict[str, Literal["text", "reasoning"]] = {}
         """The kind of each unfinished message, by its id."""
 
@@ -204,7 +207,12 @@ class Renderer:
                     self._add_reasoning(out, _reasoning_id(message_id), reasoning)
                 if text:
                     self._add_text(out, message_id, text)
-            if event.type == "assistant":
+            if event.type == "waiting":  # Stock clients show no custom event, so it is a message.
+                self._notice_count += 1
+                notice_id = f"{_NOTICE_PREFIX}{event.turn}/{self._notice_count}"
+                self._add_text(out, notice_id, event.text)
+                out += self._close(notice_id)
+            elif event.type == "assistant":
                 out += self._close(_reasoning_id(event.id), event.id)
                 for call in event.tool_calls:
                     named = {"toolCallId": call.id}

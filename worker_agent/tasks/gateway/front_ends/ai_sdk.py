@@ -27,6 +27,8 @@ Json = dict[str, Any]
 HEADERS = {"X-Vercel-AI-UI-Message-Stream": "v1"}
 POSITION_HEADER = "X-Thread-Position"
 """Says how much of the thread a response shows. A client may send it back as `seen`."""
+_NOTICE_METADATA = {"fleet": {"isNotice": True}}
+"""Marks a text that is not part of the reply. The client sends it back with that text."""
 QUESTION_TOOL = "ask_user"
 REPLY_CHANGED = "This reply has changed. Reload the conversation to see it."
 WITHDRAWN = "Withdrawn by a later message."
@@ -48,6 +50,7 @@ class _Part(BaseModel):
     state: str = ""
     approval: _Approval | None = None
     provider_executed: bool | None = Field(None, alias="providerExecuted")
+    provider_metadata: Any = Field(None, alias="providerMetadata")
     output: Any = None
     error_text: str | None = Field(None, alias="errorText")
 
@@ -202,6 +205,8 @@ class ReplyRenderer:
                 self._on_answer(event)
             elif event.type == "end":
                 self._on_end(event)
+            elif event.type == "waiting":
+                self._on_notice(event)
         return self._take()
 
     def finish(self, approvals: Sequence[ThreadEvent], end: ThreadEvent | None) -> list[Json]:
@@ -263,6 +268,15 @@ class ReplyRenderer:
         kind = self._open.pop(message_id, "")
         if kind:
             self._out.append({"type": f"{kind}-end", "id": message_id})
+
+    def _on_notice(self, event: ThreadEvent) -> None:
+        """Add a text that says that the turn waits. A stock page shows no data part."""
+        part_id = f"notice/{event.turn}"
+        self._out += [
+            {"type": "text-start", "id": part_id, "providerMetadata": _NOTICE_METADATA},
+            {"type": "text-delta", "id": part_id, "delta": f"{event.text}\n\n"},
+            {"type": "text-end", "id": part_id},
+        ]
 
     def _on_message(self, event: ThreadEvent) -> None:
         self._close(event.id)
@@ -381,7 +395,7 @@ def _step_texts(parts: Sequence[_Part]) -> list[Json]:
     for part in parts:
         if part.type == "step-start" or not steps:
             steps.append({"text": "", "reasoning": ""})
-        if part.type in steps[-1]:
+        if part.type in steps[-1] and part.provider_metadata != _NOTICE_METADATA:
             steps[-1][part.type] += part.text
     return [each for each in steps if any(each.values())]
 
