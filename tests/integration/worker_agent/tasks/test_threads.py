@@ -66,6 +66,20 @@ def finish(user: User, posted: Any) -> Any:
     return user.request("GET", f"/v1/tasks/{posted['turn']}?wait_s=45").json()
 
 
+def test_a_long_thread_is_summarized_in_the_background(chats: Chats, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user's token does not list the summary task, and no user can start it."""
+    monkeypatch.setattr(chats.model, "choose", lambda _: ("long", "Noted."))
+    user = chats.user(tasks=["chat"])
+    for _ in range(2):
+        finish(user, post(user, "chat", "word" * 17_000))
+    wait_until(lambda: user.events("a")[-1].type == "summary", "the thread has a summary")
+    finish(user, post(user, "chat", "hi"))
+    assert chats.model.requests[-1]["messages"][0]["content"].startswith("[A summary of")
+
+    refused = chats.user().request("POST", "/v1/tasks/summaries.chat", json={"thread": "a", "tokens_max": 1})
+    assert "cannot be submitted" in refused.text
+
+
 def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     """One stream follows the thread from before its creation, across turns. Another user reaches none of it."""
     user, other = chats.user(tasks=["agent", "chat"]), chats.user()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition
+from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition, TaskTraits
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import CacheSettings
@@ -50,7 +50,7 @@ def test_an_instance_may_not_claim_an_unlisted_or_reserved_name() -> None:
 def test_a_summary_task_is_allowed_wherever_its_own_task_is() -> None:
     def register(pool: str) -> None:
         settings = TaskSettings(pools=(PoolSettings(name="a", names=("chat",)),))
-        task = TaskDefinition(name="summaries.chat", pool=pool, traits={"summarizes_threads": True})
+        task = TaskDefinition(name="summaries.chat", pool=pool, traits=TaskTraits(summarizes_threads=True))
         require_names(RegisterAppRequest(tasks=[task]), {}, settings)
 
     register("a")
