@@ -78,8 +78,9 @@ class ObservedTurn:
         elif self.source == "thread" and body["type"] not in ("RUN_ERROR", "RUN_FINISHED", "MESSAGES_SNAPSHOT"):
             if body["type"] == "TEXT_MESSAGE_START":
                 self.messages.append({"id": body["messageId"], "role": "assistant", "content": ""})
-            self.messages[-1]["content"] += body.get("delta", "")
-            self._on_text(now_s, body.get("delta", ""))
+            elif body["type"] == "TEXT_MESSAGE_CONTENT":
+                self.messages[-1]["content"] += body["delta"]
+                self._on_text(now_s, body["delta"])
         elif kind is None and "choices" in body:
             self._on_text(now_s, body["choices"][0]["delta"].get("content", ""))
         else:
