@@ -1,6 +1,6 @@
 // Connects the AI SDK's `useChat` to a thread. Copy this file into your project.
 import { useChat } from "@ai-sdk/react";
-import { DefaultChatTransport, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
+import { DefaultChatTransport, generateId, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
 import { useEffect, useMemo } from "react";
 
 /**
@@ -27,9 +27,11 @@ export function useThread({ gateway, task, id, headers, body, ...options }) {
     const stored = await thread.load();
     // Keep a message that was refused, so that the user can send it again.
     const last = messages.at(-1);
-    const isUnsent = last?.role === "user" && !stored.some((each) => each.id === last.id);
+    const original = stored.find((each) => each.id === last?.id);
+    if (last?.role === "user" && !original) stored.push(last);
+    else if (last?.role === "user" && textOf(original) !== textOf(last)) stored.push({ ...last, id: generateId() });
     // The page may have gone on meanwhile.
-    chat.setMessages((now) => (now.at(-1)?.id !== last?.id ? now : isUnsent ? [...stored, last] : stored));
+    chat.setMessages((now) => (now.at(-1)?.id === last?.id ? stored : now));
   }
 
   async function restore() {
@@ -93,6 +95,10 @@ class Thread {
     this.wasIdle = response.status === 204;
     return response;
   }
+}
+
+function textOf(message) {
+  return message.parts.filter((part) => part.type === "text").map((part) => part.text).join("\n");
 }
 
 async function toDataUrl(response) {

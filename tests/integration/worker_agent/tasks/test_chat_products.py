@@ -14,7 +14,8 @@ import pytest
 from playwright.sync_api import Browser, FilePayload, Locator, Page, expect, sync_playwright
 
 from tests.support.front_ends import bundle_pages
-from tests.support.servers.scripted_model import call, script
+from tests.support.pdf import pdf_with_text
+from tests.support.servers.scripted_model import call, say, script
 from tests.support.threads import Chats, User, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -23,7 +24,7 @@ WORDS, HALF = "one two three four five six seven eight", "one two three four fiv
 PNG = "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mP8z8BQDwAEhQGAhKmMIQAAAABJRU5ErkJggg=="
 FILES: list[FilePayload] = [
     {"name": "dot.png", "mimeType": "image/png", "buffer": base64.b64decode(PNG)},
-    {"name": "bill.pdf", "mimeType": "application/pdf", "buffer": b"%PDF-1.4\n%%EOF\n"},
+    {"name": "bill.pdf", "mimeType": "application/pdf", "buffer": pdf_with_text("The total is 42.")},
 ]
 
 
@@ -91,7 +92,7 @@ class ChatPage:
         else:
             self.page.locator("input[type=file]").set_input_files(FILES)
         if self.product != "use-chat":
-            expect(self.page.get_by_text("bill.pdf")).to_be_visible()
+            expect(self.page.get_by_text("bill.pdf", exact=True)).to_be_visible()
 
     def shows(self, *texts: str) -> None:
         """Wait until the page has exactly these messages, and is idle."""
@@ -192,10 +193,10 @@ def test_retry_after_a_failed_turn(tab: ChatPage) -> None:
 
 
 def test_attachments_survive_a_reload(tab: ChatPage) -> None:
-    tab.open("echo")
+    tab.open("chat")
     tab.attach()
     tab.send("look")
-    tab.shows("look", "LOOK")
+    expect(tab.texts.last).to_contain_text("1: ")
     stored = tab.user.events("main")[0].attachments
     assert sorted((each.filename, each.media_type) for each in stored) == [
         ("bill.pdf", "application/pdf"),
@@ -203,7 +204,13 @@ def test_attachments_survive_a_reload(tab: ChatPage) -> None:
     ]
     tab.page.reload()
     expect(tab.page.locator("#root img").first).to_have_js_property("naturalWidth", 1)
-    expect(tab.page.get_by_text("bill.pdf")).to_be_visible()
+    expect(tab.page.get_by_text("bill.pdf", exact=True)).to_be_visible()
+    if tab.product == "assistant-ui":  # Only its edits keep the attachments.
+        tab.edit(0, "look again")
+        expect(tab.texts.last).to_contain_text("1: look again")
+    asked = str(tab.model.requests[-1]["messages"])
+    assert PNG in asked
+    assert "bill.pdf (application/pdf)" in asked
 
 
 def test_approvals_and_the_pages_tool(tab: ChatPage) -> None:
@@ -227,3 +234,27 @@ def test_approvals_and_the_pages_tool(tab: ChatPage) -> None:
     assert messages[-1]["content"] == "The page is ivory."
     assert [each["role"] for each in messages if "Assistant" in str(each["content"])] == ["user"]
     assert tab.count("user") == 3
+
+
+def test_regenerating_a_turn_with_a_tool_and_a_stale_edit(tab: ChatPage) -> None:
+    """The turn has two texts. A tab that has missed a message cannot edit it away."""
+    if tab.product == "copilotkit":
+        pytest.skip("it has no such buttons")
+    name = tab.user.name
+    tab.open("agent")
+    prompt = script(name, [say("looking"), call("look", place=f"{name}/look")], "found")
+    tab.send(prompt)
+    tab.shows(prompt, "looking", "found")
+    tab.button("Regenerate").click()
+    wait_until(lambda: tab.count("end") == 2, "the reply is regenerated")
+    tab.shows(prompt, "looking", "found")
+
+    stale = tab.another()
+    stale.shows(prompt, "looking", "found")
+    tab.send("more")
+    expect(tab.texts.last).to_have_text(re.compile(r"^\d: more$"))
+    stale.edit(0, "other")
+    expect(stale.page.get_by_role("alert").first).to_contain_text("This conversation has changed")
+    expect(stale.texts.nth(3)).to_have_text("more")
+    expect(stale.texts.last).to_have_text("other")
+    assert tab.count("rewind") == 1
