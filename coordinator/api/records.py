@@ -2565,6 +2565,21 @@ class ThreadSpan(Record, proto="thread.ThreadSpan"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class TurnUsage(Record, proto="thread.TurnUsage"):
+    """The model calls of all attempts of a turn, and those that a resident made for it. Child tasks are not
+    included."""
+
+    tokens: float = 0.0
+    """Tokens charged."""
+    output_tokens: float = 0.0
+    """The part of them that models generated."""
+    cost_usd: float = 0.0
+    """Their cost in US dollars, without the unpriced calls. A user's token does not get it."""
+    unpriced_calls: int = 0
+    """Model calls whose price is unknown. A user's token does not get it either."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """One entry of a transcript, or a draft. Which fields are set depends on the type."""
 
@@ -2633,6 +2648,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "approval": a later message does not withdraw it."""
     is_front_end_call: bool = False
     """On "approval": the user's page is to run the tool call, and the answer is its result."""
+    elapsed_ms: int = 0
+    """On "end": the time since the turn was accepted, including its waits."""
+    usage: TurnUsage = field(default_factory=TurnUsage._absent)
+    """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

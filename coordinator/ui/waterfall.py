@@ -49,6 +49,13 @@ class Row:
     """The id of an attempt's worker, or of a child."""
     path: str = ""
     """Pairs the start of a wait with its end."""
+    role: str = ""
+    """What the author of a finished step has declared it to be, such as "effect" or "bookkeeping"."""
+
+    @property
+    def is_bookkeeping(self) -> bool:
+        """Whether it is a record of the SDK or of an adapter, which says nothing about what the agent did."""
+        return self.role == "bookkeeping"
 
 
 def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | None:
@@ -78,6 +85,10 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
             row, texts = replace(row, state="failed"), [("error", Step.from_entry(0, entry).error)]
         elif name == "ctx.result":
             row = replace(row, kind="wait")
+        else:
+            row = replace(row, role=shorten(json.loads(entry.key)[1]))
+            if row.role == "work":  # Its value is a framework's checkpoint, and not its result.
+                texts = []
     is_cut = any(len(text) > chars_max for _, text in texts)
     return replace(row, texts=[(label, shorten(text, chars_max)) for label, text in texts], is_cut=is_cut)
 

@@ -119,6 +119,7 @@ class Adapter:
         *,
         is_progress: bool = True,
         events: Events = (),
+        work_started_unix_ms: int = 0,
     ) -> None:
         """Record the progress of a running step, such as a checkpoint. A replay need not repeat this call.
 
@@ -130,6 +131,8 @@ class Adapter:
             appends: Log entries to store in the same write; see `step`.
             is_progress: Whether `timeout_s` and `attempts_max` count from here. Not if every attempt makes it again.
             events: Events for the task's thread, if it has one; see `step`.
+            work_started_unix_ms: If the note records the end of a node or a tool call, when that began. The dashboard
+                shows such a note as a step, and folds away all others as bookkeeping.
         """
         await self._replay.note(
             topic,
@@ -139,6 +142,7 @@ class Adapter:
             logs=_encode(appends or {}),
             is_progress=is_progress,
             events=events if self.ctx.thread else (),
+            work_started_ms=work_started_unix_ms,
         )
 
     async def notes(self, topic: str) -> list[str]:

@@ -390,6 +390,7 @@ class AttemptWrite(_message.Message):
     APPENDS_FIELD_NUMBER: _builtins.int
     THREAD_CHANGES_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
@@ -436,6 +437,10 @@ class AttemptWrite(_message.Message):
     def lease(self) -> _resident_pb2.ResidentLease:
         """Set if it is a resident's checkpoint. If that lease has ended, the write is refused and its attempt ends."""
 
+    @_builtins.property
+    def resident_usage(self) -> _thread_pb2.TurnUsage:
+        """With the `lease` of a turn's checkpoint: what the program has used in that turn."""
+
     def __init__(
         self,
         *,
@@ -452,10 +457,11 @@ class AttemptWrite(_message.Message):
         appends: Global___TurnChanges | None = ...,
         thread_changes: _abc.Iterable[Global___ThreadChange] | None = ...,
         lease: _resident_pb2.ResidentLease | None = ...,
+        resident_usage: _thread_pb2.TurnUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "result", b"result", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -53,6 +53,8 @@ class ThreadEvent(_message.Message):
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
+    ELAPSED_MS_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
@@ -116,6 +118,8 @@ class ThreadEvent(_message.Message):
     """On "approval": a later message does not withdraw it."""
     is_front_end_call: _builtins.bool
     """On "approval": the user's page is to run the tool call, and the answer is its result."""
+    elapsed_ms: _builtins.int
+    """On "end": the time since the turn was accepted, including its waits."""
     @_builtins.property
     def tool_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolCall]:
         """The calls of an assistant's message, or the one that an approval is for."""
@@ -131,6 +135,10 @@ class ThreadEvent(_message.Message):
     @_builtins.property
     def tool_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On "rewind": the tools that the superseded turns have called, except for calls that were not approved."""
+
+    @_builtins.property
+    def usage(self) -> Global___TurnUsage:
+        """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
 
     def __init__(
         self,
@@ -164,14 +172,50 @@ class ThreadEvent(_message.Message):
         is_withdrawn: _builtins.bool = ...,
         outlasts_messages: _builtins.bool = ...,
         is_front_end_call: _builtins.bool = ...,
+        elapsed_ms: _builtins.int = ...,
+        usage: Global___TurnUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ThreadEvent: _TypeAlias = ThreadEvent  # noqa: Y015
+
+@_typing.final
+class TurnUsage(_message.Message):
+    """The model calls of all attempts of a turn, and those that a resident made for it. Child tasks are not included."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKENS_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    COST_USD_FIELD_NUMBER: _builtins.int
+    UNPRICED_CALLS_FIELD_NUMBER: _builtins.int
+    tokens: _builtins.float
+    """Tokens charged."""
+    output_tokens: _builtins.float
+    """The part of them that models generated."""
+    cost_usd: _builtins.float
+    """Their cost in US dollars, without the unpriced calls. A user's token does not get it."""
+    unpriced_calls: _builtins.int
+    """Model calls whose price is unknown. A user's token does not get it either."""
+    def __init__(
+        self,
+        *,
+        tokens: _builtins.float = ...,
+        output_tokens: _builtins.float = ...,
+        cost_usd: _builtins.float = ...,
+        unpriced_calls: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "output_tokens", b"output_tokens", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TurnUsage: _TypeAlias = TurnUsage  # noqa: Y015
 
 @_typing.final
 class ThreadSpan(_message.Message):
@@ -788,6 +832,7 @@ class TurnRow(_message.Message):
     OPEN_CALLS_FIELD_NUMBER: _builtins.int
     SUMMARY_ARGUMENTS_FIELD_NUMBER: _builtins.int
     HAS_NOTICE_FIELD_NUMBER: _builtins.int
+    RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     position: _builtins.int
@@ -814,6 +859,10 @@ class TurnRow(_message.Message):
     def open_calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of the tool calls of its latest message with any, that have no result yet."""
 
+    @_builtins.property
+    def resident_usage(self) -> Global___TurnUsage:
+        """What resident programs have used for it. They are charged through tasks of their own."""
+
     def __init__(
         self,
         *,
@@ -828,10 +877,11 @@ class TurnRow(_message.Message):
         open_calls: _abc.Iterable[_builtins.str] | None = ...,
         summary_arguments: _builtins.str = ...,
         has_notice: _builtins.bool = ...,
+        resident_usage: Global___TurnUsage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["resident_usage", b"resident_usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "resident_usage", b"resident_usage", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

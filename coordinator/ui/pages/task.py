@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 from coordinator.api.conversion import from_proto
@@ -58,6 +59,8 @@ class Stage(NamedTuple):
     steps: Window
     lines: list[LogLine]
     log: Window
+    bookkeeping: int
+    """How many of the steps are bookkeeping. `rows` has them only on request."""
 
 
 async def _length(router: TaskRouter, task_id: str, log: str) -> int:
@@ -121,7 +124,10 @@ async def _stage(view: View, task: TaskInfo) -> Stage:
     interval_s = REFRESH_S if len(ids) <= CONCURRENT_CALLS else SLOW_REFRESH_S
     children = await view.read(_children, view.cluster.task_router, ids, interval_s=interval_s) if ids else None
     rows = arrange(task, steps, children or {}, is_first=not window.start, is_last=window.end == window.length)
-    return Stage(task, rows, window, lines, log)
+    bookkeeping = sum(row.is_bookkeeping for row in rows)
+    if view.text("bookkeeping") != "shown":
+        rows = [row for row in rows if not row.is_bookkeeping]
+    return Stage(task=task, rows=rows, steps=window, lines=lines, log=log, bookkeeping=bookkeeping)
 
 
 async def _records(router: TaskRouter, task_id: str) -> list[TaskInfo]:
@@ -141,6 +147,33 @@ async def _task(view: View) -> Context:
         "cached_share": cached_share_text(attempts),
         "axis": time_axis([row for each in stages for row in each.rows], view.now_ms, is_whole=is_whole),
     }
+
+
+class FirstSteps(NamedTuple):
+    """The start of a task's timeline, without payloads and bookkeeping."""
+
+    rows: list[Row]
+    has_more: bool
+
+
+async def first_steps(router: TaskRouter, task_id: str, after_ms: int) -> FirstSteps | None:
+    """Return the steps in a journal's first two blocks, or None if the task's record has expired.
+
+    Args:
+        after_ms: A time at which the task existed. A record that is younger belongs to another task with the same id.
+    """
+    try:
+        task = from_proto(TaskInfo, await router.get(task_id))
+        length = await _length(router, task_id, "steps")
+        end = min(length, 2 * BLOCK_ENTRIES)
+        steps = await _steps(router, task_id, task.run_unix_ms, 0, end)
+    except TaskNotFound:
+        return None
+    if task.submitted_unix_ms > after_ms:
+        return None
+    rows = arrange(task, steps, {}, is_first=True, is_last=end == length)
+    shown = [replace(row, texts=()) for row in rows if row.index and not row.is_bookkeeping]
+    return FirstSteps(shown, has_more=end < length)
 
 
 async def _whole_step(router: TaskRouter, task_id: str, index: int) -> Row:

@@ -145,6 +145,11 @@ async def talk(ctx: Context, message: str) -> dict[str, Any]:
     return await notes.turn(ctx, relay, {"say": message})
 
 
+@app.task(serial="thread")
+async def consult(ctx: Context, message: str) -> dict[str, Any]:
+    return await notes.turn(ctx, relay, {"ask": message})
+
+
 @app.task
 async def tell_at_once(ctx: Context, order: dict[str, Any]) -> dict[str, Any]:
     return await notes.turn(ctx, relay, order)

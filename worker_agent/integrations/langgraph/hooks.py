@@ -92,6 +92,8 @@ async def _run_node(function: Callable[..., Any], task: Any, *args: Any, **optio
 
     async def work() -> None:
         async with run.adapter.working(task.name, role="model" if task.retry_policy else "node"):
+            if task.name != START:
+                run.start_work(task.id, f"node {task.name}")
             if not task.config.get("metadata", {}).get("wait_for_provider", True):
                 run.adapter.raise_outages()
             with node.running() if node else nullcontext():

@@ -35,6 +35,7 @@ from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
 from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
+from worker_agent.runtime.replay.matching import now_ms
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Events
 
@@ -56,6 +57,13 @@ class _Chunk(NamedTuple):
     ref: Ref
     owners: frozenset[str]
     """The chunk is noted when any of these finishes. See `owners_of`."""
+
+
+class _Work(NamedTuple):
+    """A node or a tool call, as the task's history shows it."""
+
+    name: str
+    started_unix_ms: int
 
 
 class OpenInterrupt(NamedTuple):
@@ -97,6 +105,8 @@ class GraphRun:
         """The recorded LangGraph tasks of the resumed checkpoints, by checkpoint and path."""
         self.noted = defaultdict[str, asyncio.Event](asyncio.Event)
         """By owner, an event that is set once its end is recorded."""
+        self._work: dict[str, _Work] = {}
+        """By owner, what has started and is not recorded yet."""
         self._version = stored.version
         self._logged_pieces = set(stored.pieces)
         self._noted_pieces = set(stored.pieces)
@@ -269,6 +279,10 @@ class GraphRun:
         """Remember who is writing a custom chunk, because LangGraph does not pass that on."""
         self._custom.append((payload, owners_of((var_child_runnable_config.get() or {}).get("metadata", {}))))
 
+    def start_work(self, owner: str, name: str) -> None:
+        """Have the note of an owner's end carry a name, and the time from now until then."""
+        self._work[owner] = _Work(name, now_ms())
+
     def hold(self, rows: list[Row]) -> None:
         """Add rows, but delay recording them until the end of the run."""
         self.thread.add(rows)
@@ -315,7 +329,14 @@ class GraphRun:
         self._chunks = [chunk for chunk in self._chunks if finished not in chunk.owners]
         output = self._take_output(finished) if finished else []
         await self._note(
-            rows[0].kind, rows, chunks=final, output=output, files=files, is_progress=bool(finished), events=events
+            rows[0].kind,
+            rows,
+            chunks=final,
+            output=output,
+            files=files,
+            is_progress=bool(finished),
+            events=events,
+            work=self._work.pop(finished, None),
         )
         self.noted[finished].set()
         if self._is_streaming and rows[0].is_root_checkpoint:
@@ -337,6 +358,7 @@ class GraphRun:
         interrupts: Ref | None = None,
         is_progress: bool = True,
         events: Events = (),
+        work: _Work | None = None,
         **more: Any,
     ) -> None:
         """Write a note with some chunks and the fields `more`. The same write adds `rows` to the thread's log."""
@@ -362,7 +384,14 @@ class GraphRun:
             elif entry:  # The log is in the journal too.
                 await self.stored.append(entry)
             await self.adapter.note(
-                self.id, number, f"langgraph {name}", text, appends, is_progress=is_progress, events=events
+                self.id,
+                number,
+                work.name if work else f"langgraph {name}",
+                text,
+                appends,
+                is_progress=is_progress,
+                events=events,
+                work_started_unix_ms=work.started_unix_ms if work else 0,
             )
             if entry:
                 self._version = entry.version

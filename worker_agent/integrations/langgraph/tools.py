@@ -113,6 +113,7 @@ class _Call:
         if self._interrupt_id in given:
             self._answers.append(given[self._interrupt_id])
             await self.record_answers()
+        run.start_work(self._owner, f"tool {self._tool_call['name']}")
         return _UNRECORDED
 
     async def record_answers(self) -> None:

@@ -50,15 +50,16 @@ class Progress:
         logs: Logs,
         is_progress: bool,
         events: Sequence[JournalEntry],
+        work_started_ms: int,
     ) -> None:
         """See `Adapter.note`."""
         record = CallRecord(
             "step",
             path=_note_path(topic, number),
             name=name,
-            role="bookkeeping",
+            role="work" if work_started_ms else "bookkeeping",
             value=await self._requests.store(text),
-            started_ms=now_ms(),
+            started_ms=work_started_ms or now_ms(),
             logs=logs,
             events=events,
             is_progress=is_progress,

@@ -16,8 +16,11 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from worker_agent.runtime.requests import Checkpoint, EntryKind, JournalEntry
 
-Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping"]
-"""The kind of call. A "model" call may be repeated after a state conflict. A random value counts as a "time"."""
+Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping", "work"]
+"""The kind of call. A "model" call may be repeated after a state conflict. A random value counts as a "time".
+
+"work" is the note of a framework's finished node or tool call. A replay treats it as "bookkeeping", but people see it.
+"""
 Logs: TypeAlias = dict[str, list[str]]
 """JSON values to append to a user's logs, by key."""
 

@@ -25,7 +25,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     TakeRequest,
 )
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest
-from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSearch
+from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSearch, TurnUsage
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import Refused, TaskCancelled, WaitCycle, WouldMissDeadline
 from coordinator.common.rpc.errors import error_of_detail
@@ -202,9 +202,13 @@ class OwnerLink:
         if self._held.is_current and not self._held.last_write:  # Nothing may follow the result.
             self.write(AttemptWrite(is_lazy=True))
 
-    def append(self, request: Append, result: Callable[[], object] | None = None) -> asyncio.Future[Any] | None:
+    def append(
+        self, request: Append, result: Callable[[], object] | None = None, resident_usage: TurnUsage | None = None
+    ) -> asyncio.Future[Any] | None:
         """Append entries atomically. Return a future as `until_stored` does, or None if the write is lazy."""
         write = write_of_append(request, self.assignment.attempt)
+        if resident_usage:
+            write.resident_usage.CopyFrom(resident_usage)
         for key in request.logs:  # The handler must see what it has appended.
             self._reads.logs.pop(key, None)
         is_only_output = not write.steps and not write.appends.mutations

@@ -13,7 +13,9 @@ from dataclasses import dataclass, field
 
 from coordinator.common.model import Clock
 from worker_agent.quotas.instance import InstanceFull
+from worker_agent.runtime.requests import Checkpoint
 from worker_agent.tasks.executor.process import AttemptProcess
+from worker_agent.tasks.executor.turn_calls import TurnCalls
 
 WARM_S_MIN = 2.0
 """A resident is not evicted this soon after its start or a turn. The turn that has woken it may be on its way."""
@@ -42,6 +44,8 @@ class MemoryReservation:
     expected: set[object] = field(default_factory=set)
     """The running attempts that have come for it since its last turn began. If it were evicted meanwhile, handlers that
     are slow to reach their turns would evict each other's residents forever."""
+    turn_calls: TurnCalls | None = None
+    """Set from the start of a turn until its checkpoint."""
 
 
 class Residents:
@@ -92,6 +96,15 @@ class Residents:
             reservation.since_s = self._clock.monotonic()
             reservation.is_evicted = state == "stopping"
             self._notify()
+
+    def take_turn_calls(self, checkpoint: Checkpoint) -> TurnCalls | None:
+        """Return the model calls of the turn that a checkpoint ends, or None if its resident is gone."""
+        for reservation in self.reservations.values():
+            calls = reservation.turn_calls
+            if calls and calls.task_id == checkpoint.task_id and calls.attempt == checkpoint.attempt:
+                reservation.turn_calls = None
+                return calls
+        return None
 
     def release(self, attempt_id: int) -> None:
         """Free the memory of a resident whose processes are gone."""

@@ -266,6 +266,8 @@ def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
         ]
     if event.HasField("covers"):
         fields["covers"] = {"start": event.covers.start, "end": event.covers.end, "kept": list(event.covers.kept)}
+    if event.HasField("usage"):
+        fields["usage"] = {field.name: value for field, value in event.usage.ListFields()}
     if event.tool_names:
         fields["tool_names"] = list(event.tool_names)
     if event.value:

@@ -101,6 +101,8 @@ def note_usage(task: Task, usage: AttemptUsage) -> None:
     attempt = task.attempts[-1]
     task.tokens += usage.tokens - attempt.tokens
     task.output_tokens += usage.output_tokens - attempt.output_tokens
+    task.cost_usd += usage.cost_usd - attempt.cost_usd
+    task.unpriced_calls += usage.unpriced_calls - attempt.unpriced_calls
     attempt.tokens = usage.tokens
     attempt.output_tokens = usage.output_tokens
     attempt.cached_tokens = usage.cached_tokens

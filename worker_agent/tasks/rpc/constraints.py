@@ -80,6 +80,9 @@ def _check_write(write: AttemptWrite) -> None:
     _check_wait(write.result.wait)
     usage = write.usage
     _check_numbers(write.result.retry_after_s, usage.tokens, usage.output_tokens, usage.cached_tokens, usage.cost_usd)
+    if write.HasField("resident_usage"):
+        used = write.resident_usage
+        _check_numbers(used.tokens, used.output_tokens, used.cost_usd, used.unpriced_calls)
 
 
 def _clamp(status: InstanceStatus) -> None:

@@ -79,6 +79,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
         "trigger",
         "post-message",
         "answer",
+        "rename-thread",
         "stop-thread",
         "delete-thread",
     }
@@ -246,6 +247,19 @@ def test_a_thread_is_posted_to_answered_stopped_and_deleted(url: str, secret: st
     assert visitor.post("/actions/post-message", **message).ok
     assert visitor.post("/actions/stop-thread", **thread).json()["message"] == "Turns stopped: 1."
     wait_for(opened, "the task was cancelled")
+
+    assert visitor.post("/actions/rename-thread", title="<private> plans", **thread).ok
+    wait_for(path, "&lt;private&gt; plans")
+    wait_for(f"{path}&q=PRIVATE", "at=1")
+    wait_for(f"{opened}&q=absent", "No message has all")
+    wait_for(opened, "Wait ctx.wait_for go")
+    wait_for(opened, "took")
+    assert visitor.post("/actions/post-message", **message).ok
+    wait_for(path, "needs an answer")
+    client.threads.post("talk", "no, wait", user="<p>ia", thread="a")
+    wait_for(opened, "withdrawn by a later message")
+    client.threads.reset("a", user="<p>ia")
+    wait_for(opened, "superseded by")
     assert visitor.post("/actions/delete-thread", **thread).json()["location"] == path
     wait_for(path, "no threads")
 

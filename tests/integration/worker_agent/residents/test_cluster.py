@@ -86,6 +86,17 @@ def test_model_calls_are_charged_once_and_a_turn_waits_out_an_outage(
     assert used_tokens(client, user) == 2 * TOKENS
 
 
+def test_a_turn_shows_the_model_calls_that_its_resident_made_for_it(client: ClusterClient, user: str) -> None:
+    for question in ("one", "two"):
+        turn = client.threads.post("consult", question, user=user, thread="a")
+        turn.result(WAIT_S)
+        calls = [step.model_call for step in turn.steps() if step.model_call]
+        assert [call.prompt[-1].text for call in calls] == [question]
+        end = client.threads.read("a", user=user).events[-1]
+        assert end.usage.tokens == TOKENS
+    assert used_tokens(client, user) == 2 * TOKENS
+
+
 @pytest.mark.campaign
 @pytest.mark.timeout(4 * WAIT_S)
 def test_an_exhausted_budget_stops_it_until_a_turn_comes(client: ClusterClient, user: str) -> None:

@@ -67,6 +67,14 @@ def test_steps_outlive_the_record_of_their_attempt() -> None:
     assert [each.name for each in rows[:3]] == ["Attempt 1", "fetch", "ctx.wait_for yes"]
 
 
+def test_bookkeeping_is_known_by_its_role_and_not_by_its_name() -> None:
+    assert row("step", "charge", key='["/a.1", "bookkeeping"]').is_bookkeeping
+    assert not row("step", "langgraph checkpoint", key='["/a.1", "effect"]').is_bookkeeping
+    assert not row("step", "node plan", key='["/notes/a/1", "work"]').is_bookkeeping
+    failure = '{"type": "KeyError", "message": ""}'
+    assert not row("failure", "save", key='["/a.1", "bookkeeping"]', value=failure).is_bookkeeping
+
+
 def test_a_model_call_has_its_prompt_reply_tokens_and_cost() -> None:
     prompt = [ModelMessage("system", "x" * 1_000_000), ModelMessage("user", "hi")]
     call = ModelCall(1, "chat", "m", prompt=prompt, reply="hello", usage=Usage(12, 0, 3, cost_usd=None))

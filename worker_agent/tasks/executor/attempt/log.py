@@ -34,8 +34,11 @@ class AttemptLog:
     def add_record(self, entry: JournalEntry) -> None:
         """Record a model call or the attempt's inputs, unless the journal is half full. The steps need the rest."""
         bytes_max = self._history_bytes_max // 2
-        if self._state.reservation:
+        reservation = self._state.reservation
+        if reservation:
             bytes_max = min(bytes_max, RESIDENT_LOG_BYTES_MAX // 2)  # The rest is for its log.
+            if reservation.turn_calls and entry.kind == "call":
+                reservation.turn_calls.add(entry)
         if not self._state.has_ended and self._link.log_bytes + entry.ByteSize() <= bytes_max:
             self._link.note(entry)
 

@@ -18,6 +18,7 @@ from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
 from worker_agent.tasks.executor.link import OwnerLink
 from worker_agent.tasks.executor.residents import MemoryReservation
+from worker_agent.tasks.executor.turn_calls import TurnCalls
 from worker_agent.tasks.executor.usage import AttemptUsage
 
 WARM_UP_S = 20.0
@@ -76,7 +77,10 @@ class ResidentAttempt:
         warm_s = self._clock.monotonic() + WARM_UP_S
         self._usage.exempt_until_s = min(self._usage.exempt_until_s, warm_s)
         self._reporter.send()
-        if resident_state == "idle":
+        if resident_state == "busy":
+            assignment = self._state.assignment
+            self._reservation.turn_calls = TurnCalls(assignment.task_id, assignment.attempt)
+        elif resident_state == "idle":
             self._store_model_usage()
 
     def ask_to_leave(self) -> None:

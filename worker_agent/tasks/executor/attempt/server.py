@@ -13,6 +13,7 @@ from typing import Any, assert_never
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRequest, AttemptResult
+from coordinator.api.v1.thread_pb2 import TurnUsage
 from coordinator.common.model.errors import QuotaExceeded, Refused, TaskCancelled
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.router import task_result
@@ -25,6 +26,7 @@ from worker_agent.runtime.requests import (
     BlobRequest,
     CacheInvalidate,
     CacheVersion,
+    Checkpoint,
     CheckSubmission,
     Commit,
     ConfirmLease,
@@ -220,12 +222,24 @@ class RequestServer:
         if request.is_lazy:
             self._link.append(request)
             return resolved(None)
-        stored = self._link.append(request, self._step_start_ms)
+        resident_usage = None
+        if request.checkpoint and not self._resident:
+            resident_usage = self._copy_resident_calls(request.checkpoint)
+        stored = self._link.append(request, self._step_start_ms, resident_usage)
         if stored is None:  # It is only output, which is stored behind.
             return resolved(self._step_start_ms())
         self._in_progress.add(stored)
         stored.add_done_callback(self._in_progress.discard)
         return stored
+
+    def _copy_resident_calls(self, checkpoint: Checkpoint) -> TurnUsage | None:
+        """Add the model calls that a resident has made for this turn to its journal, and return their usage."""
+        calls = self._services.residents.take_turn_calls(checkpoint)
+        if calls is None:
+            return None
+        for entry in calls.entries:
+            self._log.add_record(entry)
+        return calls.usage
 
     def _step_start_ms(self) -> int | None:
         """Return the current time if a step may start without first asking the owner, or else None."""

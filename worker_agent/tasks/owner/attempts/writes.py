@@ -133,7 +133,7 @@ class Writes:
         if write.thread_changes:
             self._thread_changes.apply(attempt, write.thread_changes)
         if task.thread and write.HasField("lease"):
-            self._thread_changes.note_resident(attempt)
+            self._thread_changes.note_resident(attempt, write.resident_usage)
         unsaved.steps += write.steps
         unsaved.lines += write.lines
         unsaved.consumed += write.consumed

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1.dispatch_pb2 import ThreadChange
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow
+from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow, TurnUsage
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.tasks.waits import WAITS_MAX
@@ -117,9 +117,9 @@ class ThreadChanges:
                 self._withdrawals.after_question(attempt.home, attempt.row)
                 return
 
-    def note_resident(self, attempt: OwnerAttempt) -> None:
+    def note_resident(self, attempt: OwnerAttempt, usage: TurnUsage) -> None:
         """See `Transcripts.note_resident`."""
-        self._transcripts.note_resident(attempt.home, attempt.task)
+        self._transcripts.note_resident(attempt.home, attempt.task, usage)
 
     def _change_thread(self, attempt: OwnerAttempt, thread: str, event: ThreadEvent) -> None:
         if event.type == "assistant":

@@ -52,6 +52,8 @@ class ThreadReader:
         limit = _checked_limit(wanted.limit, model.PAGE_EVENTS_MAX)
         head = self.get(home, wanted.thread, scope)
         page = _read_events(home, head.thread, wanted, limit)
+        if scope.user is not None:
+            hide_costs(page.events)
         approval_positions = sorted(each for turn in head.turns for each in turn.approvals.values())
         page.approvals.extend(rows.read_events(home, wanted.thread, approval_positions))
         page.thread.CopyFrom(self.describe(home, head))
@@ -87,6 +89,14 @@ class ThreadReader:
                 superseded_by=turn.superseded_by,
             )
         return thread
+
+
+def hide_costs(events: Iterable[ThreadEvent]) -> None:
+    """Remove what the operator has paid from events for a user's token, as `views.for_user` does for a task."""
+    for event in events:
+        if event.HasField("usage"):
+            event.usage.ClearField("cost_usd")
+            event.usage.ClearField("unpriced_calls")
 
 
 def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) -> ThreadPage:

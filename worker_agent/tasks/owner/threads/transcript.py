@@ -8,7 +8,7 @@ import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadRow, TurnRow
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadRow, TurnRow, TurnUsage
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.threads import model
 from worker_agent.tasks.owner.context import OwnerContext
@@ -81,10 +81,19 @@ class Transcripts:
         head.title_position = 0
         self.save(self.begin(home, head))
 
-    def note_resident(self, home: Home, task: Task) -> None:
-        """Record that a resident program has answered a turn."""
+    def note_resident(self, home: Home, task: Task, usage: TurnUsage) -> None:
+        """Record that a resident program has answered a turn, and what it has used for that."""
         found = rows.find_turn(home, task)
-        if found and not found.head.thread.has_resident:
+        if found is None:
+            return
+        has_usage = usage != TurnUsage()
+        if has_usage:
+            total = found.turn.resident_usage
+            total.tokens += usage.tokens
+            total.output_tokens += usage.output_tokens
+            total.cost_usd += usage.cost_usd
+            total.unpriced_calls += usage.unpriced_calls
+        if has_usage or not found.head.thread.has_resident:
             found.head.thread.has_resident = True
             self.save(self.begin(home, found.head))
 

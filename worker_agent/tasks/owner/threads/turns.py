@@ -95,7 +95,13 @@ class Turns:
             text=error_text,
             taker=task.taker_id,
             finish_reason=task.finish_reason,
+            elapsed_ms=max(0, edit.now_ms - task.submitted_unix_ms),
         )
+        if task.tokens or task.cost_usd or task.unpriced_calls or turn.HasField("resident_usage"):
+            end.usage.tokens = task.tokens + turn.resident_usage.tokens
+            end.usage.output_tokens = task.output_tokens + turn.resident_usage.output_tokens
+            end.usage.cost_usd = task.cost_usd + turn.resident_usage.cost_usd
+            end.usage.unpriced_calls = task.unpriced_calls + turn.resident_usage.unpriced_calls
         self._transcripts.append(edit, end, turn)
         if turn.summary_arguments:
             self._summaries.start_task(edit, turn, task)

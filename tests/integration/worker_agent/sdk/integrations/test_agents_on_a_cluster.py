@@ -82,9 +82,7 @@ def third_tool_of_graph(client: ClusterClient, model: ScriptedModel, name: str, 
     model.hold(f"{job}/3")
     task = client.tasks.submit(name, {"message": message}, user=job)
     model.wait_held(f"{job}/3")
-    wait_until(
-        lambda: sum(step.name == "langgraph result" for step in task.steps()) == 2, "two tool calls are recorded"
-    )
+    wait_until(lambda: sum(step.name.startswith("tool ") for step in task.steps()) == 2, "two tool calls are recorded")
     yield
     whole = task.result(timeout_s=2 * WAIT_S)
     assert sorted(whole) == sorted("<1><2><3>all is done")

@@ -176,7 +176,7 @@ async def test_a_crash_repeats_no_finished_call_or_output(model: ScriptedModel, 
 
         async def two_are_recorded() -> None:
             await asyncio.to_thread(model.wait_held, f"{job}/3")
-            while sum(entry.name == "langgraph result" for entry in journal(tester, job)) < 2:  # noqa: ASYNC110
+            while sum(entry.name == "tool work" for entry in journal(tester, job)) < 2:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
         await crash(tester.run(name, message, user="ann", task_id=job), two_are_recorded())
@@ -544,7 +544,8 @@ async def test_only_the_unfinished_one_of_parallel_nodes_streams_again() -> None
     async with serve(graph, stream=stream) as tester:
 
         async def the_others_are_recorded() -> None:  # With the subgraph, and the starts of both graphs.
-            while sum(entry.name == "langgraph write" for entry in journal(tester, "1")) < 5:  # noqa: ASYNC110
+            writes = ("node ", "langgraph write")
+            while sum(entry.name.startswith(writes) for entry in journal(tester, "1")) < 5:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
         await crash(tester.run("stream", user="ann", task_id="1"), the_others_are_recorded())

@@ -123,7 +123,7 @@ def test_sigterm_finishes_the_nodes_in_flight_and_starts_no_other(cluster: Local
     wait_until(lambda: client.pools.list()[0].instances[0].excluded_reason == "draining", "it is stopping")
     for name in "ab":
         (tmp_path / f"{name}.done").touch()
-    wait_until(lambda: any(step.name == "langgraph result" for step in task.steps()), "the call is recorded")
+    wait_until(lambda: any(step.name.startswith("tool ") for step in task.steps()), "the call is recorded")
     (tmp_path / "beside.done").touch()
     assert worker.wait()
     cluster.start(["w1"])

@@ -25,6 +25,7 @@ from langgraph.prebuilt import ToolNode, create_react_agent
 from langgraph.types import RetryPolicy, Send, interrupt
 
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
+from coordinator.ui.waterfall import entry_row
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import (
     Log,
     Trap,
@@ -53,8 +54,34 @@ def chat_model(**options: Any) -> ChatOpenAI:
     return ChatOpenAI(model="scripted", default_headers={"Connection": "close"}, **options)
 
 
-async def until_noted(tester: AppTester, task_id: str, name: str, count: int = 1) -> None:
-    while sum(entry.name == f"langgraph {name}" for entry in journal(tester, task_id)) < count:  # noqa: ASYNC110
+async def test_the_timeline_names_nodes_and_tools_and_folds_the_rest() -> None:
+    @tool
+    async def look_up() -> str:
+        """Look something up."""
+        await asyncio.sleep(0.02)
+        return "found"
+
+    async def plan(state: MessagesState) -> Any:
+        return {"messages": [AIMessage("", tool_calls=[{"id": "c", "name": "look_up", "args": {}}])]}
+
+    nodes: Any = [("plan", plan), ("tools", ToolNode([look_up]))]
+    builder: Any = StateGraph(MessagesState).add_sequence(nodes)
+    graph = durable(builder.add_edge(START, "plan").compile())
+
+    async def answer(ctx: Context) -> None:
+        await graph.ainvoke({"messages": ["hi"]})
+
+    async with serve(graph, answer=answer) as tester:
+        await tester.run("answer", user="ann", task_id="1")
+        rows = [row for entry in journal(tester, "1") if (row := entry_row(entry))]
+    work = [row for row in rows if row.role == "work"]
+    assert [row.name for row in work] == ["node plan", "tool look_up", "node tools"]
+    assert work[1].end_ms - work[1].start_ms >= 15
+    assert len([row for row in rows if not row.is_bookkeeping]) == len(work) + 2  # With the input and the whole run.
+
+
+async def until_noted(tester: AppTester, task_id: str, prefix: str) -> None:
+    while not any(entry.name.startswith(prefix) for entry in journal(tester, task_id)):  # noqa: ASYNC110
         await asyncio.sleep(0.01)
 
 
@@ -104,8 +131,8 @@ async def test_a_cancelled_turn_tells_the_model_what_became_of_each_call(
     async with serve(graph, chat=chat) as tester:
         task_id = tester.send("chat", {"message": request}, user="ann")
         await asyncio.to_thread(model.wait_held, f"{job}/2")
-        await until_noted(tester, task_id, "result")
-        await until_noted(tester, task_id, "answers")
+        await until_noted(tester, task_id, "tool ")
+        await until_noted(tester, task_id, "langgraph answers")
         await cancel(tester, task_id)
         for message in ("well?", "thanks"):
             await tester.run("chat", {"message": message}, user="ann")
@@ -158,7 +185,7 @@ async def test_a_failed_turn_keeps_its_finished_nodes_and_its_replay_changes_no_
 
     async def reply(state: Any) -> None:
         if len(state["log"]) == 1:
-            await until_noted(tester, "1", "write", 2)
+            await until_noted(tester, "1", "node node0")
             raise KeyError
 
     graph = durable(build(refund, reply, state=state, parallel=True))

@@ -7,14 +7,15 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TaskSignal
-from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch
+from coordinator.api.v1.task_pb2 import TaskSignal, TaskUpdate, ThreadCursor
+from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch, TurnUsage
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.features.threads.spans import span_of_turns
 from tests.support.drivers.owner import Attempt, Fleet
+from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
 from worker_agent.tasks.owner.threads.summaries import RETRY_S_MIN
@@ -115,6 +116,36 @@ def ask(turn: Attempt, **fields: Any) -> None:
 
 
 # Rewinds
+
+
+def test_an_end_has_the_time_and_usage_of_all_attempts_but_no_cost_for_the_user() -> None:
+    chat = Chat()
+    chat.post("hi")
+    usage = {"tokens": 10, "output_tokens": 4, "cost_usd": 0.25, "unpriced_calls": 1}
+    for _ in range(ATTEMPTS_KEPT + 1):
+        attempt = chat.fleet.assigned[-1]
+        attempt.write(usage=usage)
+        attempt.suspend(seconds=5)
+        chat.fleet.wait(6)
+    chat.fleet.finish(write={"usage": usage})
+
+    attempts = ATTEMPTS_KEPT + 2
+    end = chat.read().events[-1]
+    assert end.elapsed_ms >= 5_000 * (attempts - 1)
+    assert end.usage == TurnUsage(
+        tokens=10 * attempts, output_tokens=4 * attempts, cost_usd=0.25 * attempts, unpriced_calls=attempts
+    )
+
+    home = chat.owner.home("ann")
+    own = Scope(user="ann")
+    follower = chat.owner.follow_thread(home, ThreadCursor(thread="a"), scope=own, wake=lambda _: None)
+    follower.on_change()
+    chat.fleet.settle()
+    update = TaskUpdate()
+    follower.pull(update)
+    page = chat.owner.threads.read(home, ThreadRange(thread="a"), own)
+    for events in (page.events, update.events):
+        assert events[-1].usage == TurnUsage(tokens=10 * attempts, output_tokens=4 * attempts)
 
 
 def test_an_edit_supersedes_the_later_turns_and_deletes_nothing(chat: Chat) -> None:
