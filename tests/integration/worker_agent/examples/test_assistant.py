@@ -131,7 +131,9 @@ def test_a_copy_loads_without_settings_or_optional_libraries(tmp_path: Path) -> 
     program = """import sys
 sys.modules.update(dict.fromkeys("telebot twilio dkim dns playwright faster_whisper".split()))
 import mine
-assert {each.__module__ for each in mine.app.submittable().values()} == {"mine.chat", "mine.loops", "mine.mail"}"""
+tasks = mine.app.submittable()
+del tasks["plain"]  # The SDK defines it.
+assert {each.__module__ for each in tasks.values()} == {"mine.chat", "mine.loops", "mine.mail"}"""
     subprocess.run(
         [sys.executable, "-c", program], cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True
     )
