@@ -239,3 +239,19 @@ def test_a_killed_worker_loses_no_message(world: World) -> None:
     for chat in chats:
         texts = iter(lambda: world.bot.next(chat).text, "echo: c")  # noqa: B023
         assert [text for text, _ in itertools.groupby(texts)] == ["echo: a", "echo: b"]
+
+
+@pytest.mark.full
+def test_a_waiting_user_is_told_once_in_plain_words(world: World) -> None:
+    user, chat = world.linked()
+    other_user = unique_name("bob")
+    phone = world.linked_phone(other_user)
+    world.text(chat, "outage")
+    world.sms(phone, "outage")
+    notice = world.bot.next(chat).text
+    assert world.twilio.next(phone).text == notice
+    assert "10.0.0.5" not in notice
+    assert "echo" not in notice
+    for each in (user, other_user):
+        world.client.state.put(each, "is_back", b"true")
+    assert world.bot.next(chat).text == world.twilio.next(phone).text == "echo: outage"

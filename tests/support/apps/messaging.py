@@ -4,7 +4,7 @@ import os
 
 from tests.support.servers.messaging import ACCOUNT_SID, BOT_SECRET, BOT_TOKEN, NUMBER
 from tests.support.webhooks import PUBLIC_URL, TWILIO_TOKEN
-from worker_agent import App, Context, File, UserFacingError
+from worker_agent import App, Context, File, Outage, UserFacingError
 from worker_agent.channels import Telegram, Twilio, linked_threads
 
 app = App()
@@ -21,6 +21,8 @@ async def chat(ctx: Context, message: str) -> str | None:
         case ["ask", *things]:
             ends = [await ctx.select("ok", senders="user", prompt=f"Buy {each}?") for each in things]
             return " ".join(f"{end.value} from {end.sender}" for end in ends if end)
+        case ["outage"] if not await ctx.state.get("is_back"):
+            raise Outage("the provider at 10.0.0.5 is down")
         case ["staff"]:
             await ctx.thread.say(ctx.task_id)
             return f"staff: {await ctx.wait_for('ok', senders='token/staff')}"
