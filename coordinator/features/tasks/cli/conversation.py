@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 
 from coordinator.common.console.output import echo, json_text, multiline, safe
 from coordinator.common.model.errors import InvalidRequest
@@ -54,13 +55,21 @@ class ReplyPrinter:
             self._is_line_open = False
             echo("")
 
-    def ask(self, task_name: str, signal: str) -> str:
-        """Return the JSON value that the person gives for a signal, or "" for none. Raises EOFError."""
+    def ask(self, task_name: str, signal: str, on_message: Callable[[str], object] | None = None) -> str:
+        """Return the JSON value that the person gives for a signal, or "" for none. Raises EOFError.
+
+        Args:
+            on_message: Takes any other text, where the person may write a message instead of answering.
+        """
         self.note(f"{task_name} waits for {signal}.")
-        while answer := read_line("y, n, a JSON value, or Enter for no answer> "):
+        choices = "y, n, a JSON value, a new message," if on_message else "y, n, a JSON value,"
+        while answer := read_line(f"{choices} or Enter for no answer> "):
             try:
                 return json.dumps(parse_value(_ANSWERS.get(answer.lower(), answer)))
             except InvalidRequest:  # As a string, a mistyped "no" would be true.
+                if on_message:
+                    on_message(answer)
+                    break
                 self.note("that is not y, n or JSON; put text in double quotes")
         return ""
 

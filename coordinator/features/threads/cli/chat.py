@@ -181,7 +181,9 @@ class _TurnFollower:
         threading.Thread(target=self._stream, daemon=True).start()
         try:
             if not self._follow():
-                self._printer.note(f"task {self._handle.id} keeps waiting; answer with `clusterctl tasks signal`")
+                if not self._has_next_message:
+                    command = "threads answer" if self._reader and self._reader.approvals() else "tasks signal"
+                    self._printer.note(f"task {self._handle.id} keeps waiting; answer with `clusterctl {command}`")
                 return ""
         except KeyboardInterrupt:
             echo("", err=True)  # Ends the line of the prompt or of the "^C".
@@ -243,14 +245,21 @@ class _TurnFollower:
                 self._printer.note(f"task {task.id} is waiting: {task.waiting_reason}")
         return questions
 
+    @property
+    def _has_next_message(self) -> bool:
+        return bool(self._reader and self._reader.typed_ahead)
+
     def _answer(self, question: _Question) -> bool:
+        if self._has_next_message:
+            return False
         approvals, key = self._reader.approvals() if self._reader else (), ""
         for approval in approvals:
             if (approval.turn, approval.signal) == (question.task_id, question.signal):
                 self._printer.note(event_text(approval))
                 key = approval.id  # As in `threads.answer`, so that only the first answer counts.
+        on_message = self._reader.typed_ahead.append if self._reader and key else None  # It withdraws the approval.
         try:
-            value = self._printer.ask(question.task_name, question.signal)
+            value = self._printer.ask(question.task_name, question.signal, on_message)
         except EOFError:
             return False
         # Signals are buffered, so a late answer would approve whatever the task asks next.

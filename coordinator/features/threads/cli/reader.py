@@ -32,6 +32,8 @@ class ThreadReader:
         self._client, self._thread, self._user = client, thread, user
         self._position = 0
         self._drafts, self._message_id = Drafts(), ""
+        self.typed_ahead: list[str] = []
+        """Messages that were typed in place of an answer. `read_line` returns them first."""
 
     def show_end(self) -> None:
         """Show the last events, if the thread exists."""
@@ -116,12 +118,16 @@ class ThreadReader:
             printer.end_line()
             if event.tool_calls:
                 printer.note(event_text(replace(event, text="")))
+        elif event.type == "summary":
+            printer.note("[earlier messages have been summarized for the model]")
         elif event.type in ("tool", "waiting") or (event.position and event.turn != own_turn):
             if event.state != "succeeded":
                 printer.note(event_text(event))
 
     def read_line(self, prompt: str) -> str:
         """Read a line, and meanwhile show what others add. Raises EOFError."""
+        if self.typed_ahead:
+            return self.typed_ahead.pop(0)
         is_read = threading.Event()
         (watcher := threading.Thread(target=self._watch, args=(prompt, is_read), daemon=True)).start()
         try:

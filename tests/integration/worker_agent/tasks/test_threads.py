@@ -178,6 +178,16 @@ def ctl(user: User, *arguments: str | Path, typed: str = "", status: int = 0) ->
 
 
 @pytest.mark.full
+def test_a_correction_at_the_prompt_withdraws_the_approval(chats: Chats) -> None:
+    user = chats.user()
+    asking = script(user.name, [call("send", place=f"{user.name}/send")], "sent")
+    replies, _ = ctl(user, "chat", "agent", typed=f"{asking}\nmake it 50\n")
+    assert replies.endswith("make it 50\n")
+    assert json.loads(ctl(user, "threads", "show", "main", "-o", "json")[0])["approvals"] == []
+    assert "send" not in chats.model.visits(user.name)
+
+
+@pytest.mark.full
 def test_a_script_uses_chat_and_the_threads_commands(chats: Chats, tmp_path: Path) -> None:
     """Only new replies go to standard output, and a script is not asked for the answer to an older approval."""
     user = chats.user()
