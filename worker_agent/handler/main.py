@@ -152,6 +152,7 @@ class _Service:
             case Start():
                 await self._start()
                 await self._runner.preload_models()  # After the hooks, which may set a key.
+                gc.freeze()  # Thousands of modules would slow down every full collection, and the exit.
                 self._data_files.is_starting = False
                 return command.respond(None)
             case Cancel(number):

@@ -130,6 +130,9 @@ class Accounts:
 
     def is_configured(self, provider: Provider) -> bool:
         """Return whether the operator has given a key or an address for a provider."""
+        if self._replaced_url:  # The stand-in sets the variables of all providers, so only `[llm]` says which are used.
+            models = (self._settings.model, *self._settings.fallback)
+            return any(self.parse(model).api.provider is provider for model in models)
         if provider is OPENAI and (self._settings.api_key or self._settings.api_key_file):
             return True
         return bool(_key_in_environment(provider)) or self.url(provider) != provider.default_url

@@ -518,12 +518,12 @@ def test_a_header_names_the_thread_and_images_arrive(chats: Chats) -> None:
     assert ask(user, "agent", content).choices[0].message.content == "1: look"
     assert chats.model.requests[-1]["messages"][-1]["content"] == content
     assert user.request("GET", "/v1/threads").json()["threads"] == []
-    with pytest.raises(openai.BadRequestError, match="X-Thread-Id"):
-        ask(user, "chat", content)
+    assert ask(user, "chat", content).choices[0].message.content == "2: look"  # The system message is the user's too.
+    assert chats.model.requests[-1]["messages"][-1]["content"] == content
     with pytest.raises(openai.BadRequestError, match="invalid thread id"):
         ask(user, "chat", "hi", "a/b")
     assert ask(user, "chat", content, "a").choices[0].message.content == "1: look"
-    assert ask(user, "chat", "title").choices[0].message.content == "1: title"
+    assert ask(user, "chat", "title").choices[0].message.content == "2: title"
     assert "".join(deltas(ask(user, "agent", "again", "a", stream=True))) == "2: again"
     assert chats.model.requests[-1]["messages"][0]["content"] == content
     assert [text for _, text in transcript(user)] == ["look", "1: look", "succeeded", "again", "2: again", "succeeded"]

@@ -114,15 +114,10 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
         rewinds = [each for each in rewinds if each.position <= length]
     coverage = Coverage(rewinds, page.summary)
 
-    first = wanted.after + 1
-    end = min(wanted.before or length + 1, length + 1)
     # Without `after`, read backwards, so that a page that is cut short has the newest events.
     is_backwards = not wanted.HasField("after")
-    positions: Iterable[int]
-    if view == "all":
-        positions = range(end - 1, first - 1, -1) if is_backwards else range(first, end)
-    else:
-        positions = coverage.uncovered(first, end, is_backwards=is_backwards)
+    span = range(wanted.after + 1, min(wanted.before or length + 1, length + 1))
+    positions = _positions_to_read(span, None if view == "all" else coverage, is_backwards=is_backwards)
 
     events: list[ThreadEvent] = []
     size_bytes = 0
@@ -140,6 +135,12 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
         size_bytes += event.ByteSize()
     page.events.extend(reversed(events) if is_backwards else events)
     return page
+
+
+def _positions_to_read(span: range, skipped: Coverage | None, *, is_backwards: bool) -> Iterable[int]:
+    if skipped is not None:
+        return skipped.uncovered(span.start, span.stop, is_backwards=is_backwards)
+    return reversed(span) if is_backwards else span
 
 
 def _checked_limit(asked: int, limit_max: int) -> int:
