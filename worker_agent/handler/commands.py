@@ -64,6 +64,9 @@ class TakeSnapshot(Request[CodeSnapshot]):
 class Start(Request[None]):
     """Run the startup hooks."""
 
+    loads_models: bool
+    """Also load the model providers' clients, which takes seconds, so that no turn waits for them."""
+
 
 class RunAttempt(Request[tuple[RunResult, bool]]):
     """Run an attempt, and also return whether it has logged. `number` identifies it in other requests and its log."""

@@ -149,10 +149,11 @@ class _Service:
                 return command.respond(self._load(settings))
             case TakeSnapshot():
                 return command.respond(self._code.snapshot())
-            case Start():
+            case Start(loads_models):
                 await self._start()
-                await self._runner.preload_models()  # After the hooks, which may set a key.
-                gc.freeze()  # Thousands of modules would slow down every full collection, and the exit.
+                if loads_models:  # After the hooks, which may set a key.
+                    await self._runner.preload_models()
+                    gc.freeze()  # Thousands of modules would slow down every full collection, and the exit.
                 self._data_files.is_starting = False
                 return command.respond(None)
             case Cancel(number):

@@ -263,11 +263,11 @@ class HandlerProcess:
             webhook_paths=paths,
         )
 
-    async def start(self) -> None:
+    async def start(self, *, loads_models: bool) -> None:
         """Run the loaded app's startup hooks, unless that is done. Raises ConfigError."""
         if self._is_started:
             return
-        await self._set_up(Start())
+        await self._set_up(Start(loads_models))
         self._is_started = True
         self.activity.note()
         self._background.append(asyncio.create_task(self._monitor()))

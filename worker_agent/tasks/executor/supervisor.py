@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
@@ -75,7 +76,8 @@ class Supervisor:
         """Processes that have imported only libraries, to make the next reload fast."""
         self._candidate: HandlerProcess | None = None
         """The process that `prepare` is starting."""
-        self._isolated = IsolatedProcesses(self._start_process)
+        # An attempt is already waiting for such a process, so it loads a model's client only if it calls one.
+        self._isolated = IsolatedProcesses(partial(self._start_process, loads_models=False))
         self._background: list[asyncio.Task[None]] = []
 
     # Starting and stopping
@@ -199,7 +201,7 @@ class Supervisor:
         try:
             app = await process.load(None)
             process.confine(self._limits)
-            await process.start()
+            await process.start(loads_models=True)
         except BaseException as error:
             process.retire()
             if str(error) != SPARE_OUTDATED:
@@ -247,7 +249,9 @@ class Supervisor:
             # Use a spare only just after a reload. A later spare has preloaded libraries for the next version.
             was_just_reloaded = self._problems.get(group) == ""
             try:
-                process = await self._start_process(may_use_spare=group == WEBHOOKS and was_just_reloaded)
+                process = await self._start_process(
+                    loads_models=group != WEBHOOKS, may_use_spare=group == WEBHOOKS and was_just_reloaded
+                )
             except ConfigError as error:
                 _log.error("%s", error)
                 self._problems[group] = str(error)
@@ -264,7 +268,7 @@ class Supervisor:
             else:  # No task caused this exit, so the next process may well exit too.
                 await asyncio.sleep(backoff.next_s())
 
-    async def _start_process(self, *, may_use_spare: bool = False) -> HandlerProcess:
+    async def _start_process(self, *, loads_models: bool, may_use_spare: bool = False) -> HandlerProcess:
         """Return a started process. Raises ConfigError for any failure, and leaves no process behind."""
         code = self._code
         process = self._first
@@ -274,7 +278,7 @@ class Supervisor:
                 process = self._spare_or_new() if may_use_spare else self._spawn()
                 await process.load(code)
             process.confine(self._limits)
-            await process.start()
+            await process.start(loads_models=loads_models)
             if code is not self._code:
                 raise ConfigError(["the app was reloaded while a process was starting"])
         except BaseException as error:
