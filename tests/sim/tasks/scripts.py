@@ -26,7 +26,9 @@ CATALOG.tasks["talk"].CopyFrom(
     TaskDefinition(name="talk", pool=POOL, serial=True, is_serial_in_thread=True, attempts_max=1000)
 )
 CATALOG.tasks["summaries.talk"].CopyFrom(
-    TaskDefinition(name="summaries.talk", pool=POOL, attempts_max=1000, traits={"summarizes_threads": True})
+    TaskDefinition(
+        name="summaries.talk", pool=POOL, attempts_max=1000, traits=catalog_pb2.TaskTraits(summarizes_threads=True)
+    )
 )
 ERASED = "eve"
 USERS = ("ann", "bob", "cy", "dee", ERASED)

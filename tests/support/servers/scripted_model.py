@@ -126,8 +126,6 @@ class ScriptedModel(Server):
             raise ConnectionResetError
 
     async def respond(self, http: web.BaseRequest, content: bytes) -> web.StreamResponse:
-        if http.path == "/v1/videos":
-            return web.json_response({"id": "video_1", "object": "video", "status": "queued"}, headers=self.headers)
         body = json.loads(content)
         if http.path == "/v1/visit":
             self._visits[body["place"]] += 1

@@ -83,7 +83,8 @@ async def test_another_claim_can_stand_for_the_audience(site: Site) -> None:
     for audience in (None, "other"):
         token = await site.identify(sub="bob", aud=audience, client_id="app")
         assert token.scope.user == "bob"
-    for client_id in (None, "other", "ap", "app2", {"app": 1}, []):
+    wrong_ids: list[object] = [None, "other", "ap", "app2", {"app": 1}, []]
+    for client_id in wrong_ids:
         with pytest.raises(Unauthenticated, match="client_id"):
             await site.identify(sub="bob", client_id=client_id)
 
