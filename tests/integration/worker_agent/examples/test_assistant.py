@@ -28,7 +28,8 @@ from tools.dev.environment import ROOT
 from worker_agent import App, Context, PermanentError
 from worker_agent.examples.assistant import app, tools
 from worker_agent.examples.assistant.agenda import DAY_S, HOUR_S
-from worker_agent.tasks.executor.holder import Held, Listener
+from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
+from worker_agent.tasks.executor.holder import Held
 from worker_agent.testing import AppTester
 
 full = pytest.mark.full
@@ -55,7 +56,7 @@ class Assistant(AppTester):
 
     runs: Counter[str]
 
-    def _start_attempt(self, held: Held) -> Listener:
+    def _start_attempt(self, held: Held) -> ExecutorAttempt:
         self.runs[held.assignment.name] += 1
         return super()._start_attempt(held)
 

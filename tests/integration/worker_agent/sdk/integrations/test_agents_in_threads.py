@@ -207,17 +207,17 @@ async def test_a_refused_file_fails_one_turn(tester: AppTester, model: ScriptedM
     ("task", "files"),
     [*((each, []) for each in [*PLAIN, "pydantic_ai.explicit"]), *((each, [NOTE]) for each in PLAIN)],
 )
-async def test_an_oversized_message_fails_one_turn(
+async def test_an_oversized_message_fails_no_turn(
     tester: AppTester, model: ScriptedModel, task: str, job: str, files: list[File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Later turns get its first 4,000 characters, and the whole of a message that was answered."""
+    """It is shortened, and the conversation goes on."""
     monkeypatch.setattr(model, "context_tokens", 125_000)
-    await reply(tester, task, answered := script(job, "ok", "y" * 5_000))
-    with pytest.raises(TaskFailed):
-        await reply(tester, task, "x" * 600_000, attachments=files)
-    assert [await reply(tester, task, "short") for _ in range(2)] == ["3: short", "4: short"]
+    await reply(tester, task, script(job, "ok"))
+    await reply(tester, task, "x" * 600_000, attachments=files)
+    await reply(tester, task, "short")
     asked = [each["content"] for each in model.requests[-1]["input"] if each.get("role") == "user"]
-    assert asked == [answered, "x" * 4_000, "short", "short"]
+    assert asked[-1] == "short"
+    assert len(json.dumps(asked)) < 500_000
 
 
 @pytest.mark.full

@@ -63,7 +63,7 @@ async def test_an_early_end_raises_the_librarys_connection_error(
 
 async def test_a_program_sees_a_broken_connection(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
-        async with current_context().llm.proxy(models=["gpt-5.2"]) as proxy:
+        async with current_context().llm.proxy(models=[MODEL]) as proxy:
             with pytest.raises(aiohttp.ClientPayloadError):
                 await post(proxy, CHAT)
 
@@ -75,7 +75,7 @@ async def test_a_program_sees_a_broken_connection(tasks: Tasks, provider: Provid
 async def test_a_program_is_told_that_a_tool_call_was_cut_off(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
         async with (
-            current_context().llm.proxy(models=["gpt-5.2"]) as proxy,
+            current_context().llm.proxy(models=[MODEL]) as proxy,
             openai.AsyncOpenAI(base_url=proxy.base_url, api_key=proxy.api_key) as client,
         ):
             with pytest.raises(openai.APIError, match="cut off in a tool call"):

@@ -84,7 +84,7 @@ async def test_each_api_of_a_real_server(monkeypatch: pytest.MonkeyPatch, prefix
     """The model is too small to call a tool, but the server must accept a history in which one was called."""
     monkeypatch.setenv("ANTHROPIC_BASE_URL", os.environ["OPENAI_BASE_URL"].removesuffix("/v1"))
     call = {"id": "call_1", "type": "function", "function": {"name": "clock", "arguments": "{}"}}
-    messages = [
+    messages: list[dict[str, object]] = [
         {"role": "system", "content": "Answer briefly."},
         {"role": "user", "content": "What time is it?"},
         {"role": "assistant", "content": "", "tool_calls": [call]},
