@@ -72,7 +72,7 @@ async def hangs(url: str, prompt: str) -> None:
     async def think(state):
         async with httpx.AsyncClient(timeout=None) as client:
             request = {"model": "scripted", "messages": [{"role": "user", "content": prompt}]}
-            await client.post(url + "/chat/completions", json=request)
+            await client.post(url + "/chat/completions", json=request, headers={"Authorization": "Bearer test"})
 
     await durable(chain(think=think).compile()).ainvoke({"messages": []})
 
