@@ -29,7 +29,7 @@ WINDOW_S = 6.0
 WORKER_TIMERS = {
     "SessionDriver._set_timer",
     "Shards._renew_leases",
-    "Streams._attach",
+    "Streams._watch",
     "Streams._follow_map",
     "InstanceQuotas.keep_renewing",
     "HealthProbes._repeat",
