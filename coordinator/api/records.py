@@ -2072,7 +2072,8 @@ class StageInfo(Record, proto="task.StageInfo"):
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class TaskInfo(Record, proto="task.TaskInfo"):
-    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields.
+    Earlier servers send their stored Task in its place, so a field that both have keeps that one's number."""
 
     id: str = ""
     """Opaque and safe in URLs."""

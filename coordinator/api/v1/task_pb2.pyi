@@ -677,7 +677,9 @@ Global___TaskQuestion: _TypeAlias = TaskQuestion  # noqa: Y015
 
 @_typing.final
 class TaskInfo(_message.Message):
-    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields."""
+    """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields.
+    Earlier servers send their stored Task in its place, so a field that both have keeps that one's number.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

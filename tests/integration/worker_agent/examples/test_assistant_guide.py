@@ -24,6 +24,7 @@ from tests.support.servers.scripted_model import call, script, scripted_model
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import models
 from tools.dev.environment import ROOT
+from worker_agent.channels.inbound import ANSWER_NEEDS_BUTTON
 
 ANN = 7
 TO_OPUS = """import av, sys
@@ -119,7 +120,7 @@ def test_the_assistant_answers_speaks_first_and_asks_before_it_sends_mail(
         draft = call("send_mail", to="bob@example.com", subject="Lunch", text="Tomorrow?")
         question = ask(bot, script("mail", [draft], "Sent it."))
         assert question.text.startswith("Send this mail?\nTo: bob@example.com\nSubject: Lunch\n\nTomorrow?")
-        assert ask(bot, "yes").text.endswith(": yes")
+        assert ask(bot, "yes").text == ANSWER_NEEDS_BUTTON
         assert not mail.sent
         bot.post(bot.press(ANN, question.buttons[0]))
         assert bot.next(ANN).text == "Sent it."
