@@ -336,8 +336,9 @@ class Thread:
 
         Examples:
             ```python
-            async with ctx.workspace() as workspace:
-                paths = await ctx.thread.save_attachments(workspace)
+            if ctx.thread:
+                async with ctx.workspace() as workspace:
+                    paths = await ctx.thread.save_attachments(workspace)
             ```
         """
         paths = []

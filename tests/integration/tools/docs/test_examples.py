@@ -18,18 +18,20 @@ import httpx
 from langgraph.graph import StateGraph
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient, AsyncTaskHandle, TaskRequest, connect
-from worker_agent import App, Context, Resident, Selected, Step
+from worker_agent import App, Context, FrontEnd, Resident, Selected, Step
 from worker_agent.channels import Telegram
 from worker_agent.examples.assistant import mail
 from worker_agent.integrations.langgraph import durable
-from worker_agent.testing import AppTester
+from worker_agent.testing import AppTester, StandInModel, ToolCall
 from worker_agent.webhooks import StandardWebhooks, Submit, WebhookRequest
 
 app: App
 builder: StateGraph[Any]
 cluster: AsyncClusterClient
 ctx: Context
+front_end: FrontEnd
 handle: AsyncTaskHandle[str]
+messages: list[dict[str, Any]]
 program: Resident
 users: list[str]
 child_id = city = draft = message = order = text = url = ""
