@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Sequence
 
 import pytest
 
-from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 SEEDS = 200
@@ -75,6 +74,8 @@ def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> N
     """
     module, name = fingerprint.__module__, fingerprint.__name__
     code = f"import sys; from {module} import {name}; sys.stdout.write({name}({seed}))"
+    # Only the test's own time limit applies. It allows for the low priority at which `tools/test` runs simulations,
+    # where a process gets about 1 % of a core while the integration tests are busy.
     found = {
         subprocess.run(
             [sys.executable, "-c", code],
@@ -82,7 +83,6 @@ def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> N
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             check=True,
-            timeout=WAIT_S,
         ).stdout
         for hash_seed in ("1", "2")
     }
