@@ -33,6 +33,7 @@ import psutil
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.discovery import make_discovery
 from coordinator.common.discovery.interface import Discovery, Registration
@@ -131,10 +132,12 @@ class WorkerAgent:
         times: SessionTimeouts | None = None,
         accepted_cluster_id: str = "",
         config_source: Path | None = None,
+        env_file: EnvironmentFile | None = None,
     ) -> None:
         self._config = config
         self._settings = settings
         self._config_source = config_source
+        self._env_file = env_file
         self._clock = clock or SystemClock()
         self._cluster_clock = ClusterClock(self._clock)
         self._rng = rng or random.Random()
@@ -244,6 +247,7 @@ class WorkerAgent:
                 lambda: self._metrics,
                 credentials.loaded.leaf.constraints if credentials else None,
                 self._confinement,
+                env_file=self._env_file,
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()

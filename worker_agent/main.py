@@ -20,9 +20,10 @@ from typing import Any
 import click
 
 from coordinator import __version__
+from coordinator.common.config.env_file import EnvironmentFile, load_env_file, read_env_file
 from coordinator.common.config.loader import find_daemon_config, load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
@@ -30,7 +31,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
-from worker_agent.process.environment import erase_from_command_line
+from worker_agent.process.environment import erase_from_command_line, is_secret
 from worker_agent.process.heap import trim_periodically
 from worker_agent.session.interface import End
 
@@ -47,12 +48,26 @@ def _option(flag: str, *names: str, **attributes: Any) -> Callable[[Callable[...
     return click.option(flag, *names, envvar=f"WORKER_AGENT_{flag[2:].upper()}", show_envvar=True, **attributes)
 
 
+def _load_env_file(_context: click.Context, _parameter: click.Parameter, path: Path | None) -> EnvironmentFile | None:
+    try:
+        return load_env_file(path) if path else None
+    except ConfigError as error:
+        fail("worker-agent", str(error))
+
+
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.option(
     "--config",
     "config_path",
     type=click.Path(dir_okay=False, path_type=Path),
     help="Configuration file. Defaults to $CLUSTER_CONFIG, then ./cluster.toml, then CLUSTER__* variables alone.",
+)
+@click.option(
+    "--env-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    is_eager=True,  # The file may set the variables of the other options.
+    callback=_load_env_file,
+    help="File of NAME=value lines, which override the environment. A reload reads it again for the app.",
 )
 @_option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @_option("--join", metavar="HOST:PORT,...", help="HTTP address of one or more masters. Replaces --config.")
@@ -79,6 +94,7 @@ def _option(flag: str, *names: str, **attributes: Any) -> Callable[[Callable[...
 @click.version_option(__version__, prog_name="worker-agent")
 def main(
     config_path: Path | None,
+    env_file: EnvironmentFile | None,
     worker_id: str,
     join: str | None,
     token: str,
@@ -113,11 +129,14 @@ def main(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
         )
         logs.configure(config.logging, worker_id)
+        # Hide only a file with the worker's own secrets. Any other may be the `.env` that the app itself loads.
+        if env_file and any(is_secret(name) for name in read_env_file(env_file.path)):
+            settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
         raise_open_file_limit()
         load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
         source = Path(config.data_directory).with_name("join.json") if join else config_path
-        end = _run(config, settings, accept_cluster, load_config, source)
+        end = _run(config, settings, accept_cluster, load_config, source, env_file)
     except (CoordinatorError, OSError) as error:
         fail("worker-agent", str(error))
     except Exception as error:
@@ -158,9 +177,10 @@ def _run(
     accept_cluster: str,
     load_config: Callable[[], ClusterConfig],
     source: Path | None,
+    env_file: EnvironmentFile | None,
 ) -> End:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source))
+        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source, env_file))
 
 
 async def _run_agent(
@@ -169,6 +189,7 @@ async def _run_agent(
     accept_cluster: str,
     load_config: Callable[[], ClusterConfig],
     source: Path | None,
+    env_file: EnvironmentFile | None,
 ) -> End:
     reloader = Reloader(load_config)
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
@@ -178,7 +199,7 @@ async def _run_agent(
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source)
+    agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source, env_file=env_file)
     on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:

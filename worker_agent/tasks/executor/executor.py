@@ -22,6 +22,7 @@ from psutil import virtual_memory
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
@@ -70,7 +71,9 @@ class Executor:
         metrics: Callable[[], session_pb2.NodeMetrics],
         constraints: WorkerConstraints | None,
         confinement: Confinement = NO_CONFINEMENT,
+        env_file: EnvironmentFile | None = None,
     ) -> None:
+        self._env_file = env_file
         self._constraints = constraints
         self._settings = settings
         self._lease_s = config.tasks.lease_s

@@ -1,0 +1,68 @@
+"""Read a file of environment variables, such as `worker.env`.
+
+The syntax is that of `.env` files: `NAME=value` on each line, with optional quotes, `export` and `#` comments. `$` has
+no special meaning, because passwords contain it. Errors never quote a line, because the values are secrets.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from dotenv.parser import parse_stream
+
+from coordinator.common.model.errors import ConfigError
+
+
+def read_env_file(path: Path) -> dict[str, str]:
+    """Return the variables in a file.
+
+    Raises:
+        ConfigError: The file is missing or unreadable, or has a line that is not an assignment.
+    """
+    try:
+        text = path.read_text(encoding="utf-8-sig")
+    except OSError as error:
+        raise ConfigError([f"cannot read the environment file {path}: {error.strerror}"]) from None
+    except UnicodeDecodeError:
+        raise ConfigError([f"cannot read the environment file {path}: it is not UTF-8 text"]) from None
+    variables = {}
+    for binding in parse_stream(io.StringIO(text)):
+        if binding.key is None and not binding.error:
+            continue  # A comment, or the blank lines at the end.
+        source = binding.original.string
+        if binding.key is None or binding.value is None or "=" in binding.key or "\0" in source:
+            # The parser counts from the blank lines before the assignment.
+            blank = source.removesuffix(source.lstrip())
+            line = binding.original.line + blank.count("\n")
+            raise ConfigError([f"{path}, line {line}: expected NAME=value; check its quotes, or begin it with #"])
+        variables[binding.key] = binding.value
+    return variables
+
+
+class EnvironmentFile:
+    """A file whose variables override a process's own, and that can be read again after an edit."""
+
+    def __init__(self, path: Path, inherited: Mapping[str, str]) -> None:
+        """Read the file for a process that was started with the variables `inherited`. Raises ConfigError."""
+        self.path = path.absolute()
+        variables = read_env_file(self.path)
+        # A service manager may have loaded the same file. Those variables must also go when their lines are removed.
+        self._inherited = {name: value for name, value in inherited.items() if variables.get(name) != value}
+
+    def read_environment(self) -> dict[str, str]:
+        """Return the whole environment, with the file as it is now. It lacks a variable whose line was removed.
+
+        Raises:
+            ConfigError: As `read_env_file`.
+        """
+        return self._inherited | read_env_file(self.path)
+
+
+def load_env_file(path: Path) -> EnvironmentFile:
+    """Add a file's variables to this process's environment, and return the file. Raises ConfigError."""
+    file = EnvironmentFile(path, os.environ)
+    os.environ.update(file.read_environment())
+    return file
