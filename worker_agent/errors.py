@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 from contextvars import ContextVar
+from dataclasses import replace
 
 from coordinator.common.model.errors import PayloadTooLarge, QuotaTooSmall
 from coordinator.common.model.errors import WaitCycle as WaitCycle
+from coordinator.features.tasks.differences import Difference
 from coordinator.features.tasks.notices import QUOTA_TOO_SMALL
 
 current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
@@ -38,7 +40,31 @@ def user_facing(error: BaseException) -> tuple[str, str] | None:
 
 
 class NonDeterministic(Exception):
-    """A replay of the handler made other calls than its journal holds. The task is paused."""
+    """A replay of the handler made other calls than its journal holds. The task is paused.
+
+    Args:
+        difference: What differs, or just its summary. Every role may read it, so it must not quote a user's values.
+        detail: More about it, for those who may read the task's errors.
+    """
+
+    def __init__(self, difference: Difference | str, detail: str = "") -> None:
+        super().__init__(difference, detail)
+        self.difference = Difference(summary=difference) if isinstance(difference, str) else difference
+        self.detail = detail
+
+    def __str__(self) -> str:
+        text = self.difference.summary
+        if self.detail:
+            text += f" ({self.detail})"
+        if self.difference.location:
+            text += f", at {self.difference.location}"
+        if self.difference.advice:
+            text += f"; {self.difference.advice}"
+        return text
+
+    def locate(self, location: str) -> None:
+        """Name a line of the app's code, unless the difference has one already."""
+        self.difference = replace(self.difference, location=self.difference.location or location)
 
 
 class StepTimeout(PermanentError, TimeoutError):

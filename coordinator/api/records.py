@@ -2061,6 +2061,24 @@ class TaskSignal(Record, proto="task.TaskSignal"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ReplayDifference(Record, proto="task.ReplayDifference"):
+    """Why the app's code cannot replay a task. It has names from the code, and never a user's values."""
+
+    id: str = ""
+    """Eight hexadecimal digits, which are equal for all tasks with the same name and summary."""
+    summary: str = ""
+    """One line, such as "step 'pay' differs from the recorded call in: amount"."""
+    advice: str = ""
+    """What to do about it."""
+    step: str = ""
+    """The name of the recorded step or wait that the handler does not repeat, if the difference is about one."""
+    inputs: Sequence[str] = field(default_factory=list)
+    """The names of that step's inputs that differ, if the handler calls it with others."""
+    location: str = ""
+    """"FILE:LINE" of what the handler does instead, or else of its definition."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class StageInfo(Record, proto="task.StageInfo"):
     """Where an item is in its pipeline."""
 
@@ -2118,6 +2136,8 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """The id of the last signal that it has consumed, which tells one wait from the next."""
     is_paused: bool = False
     """The app's code could not replay it, and it has not got further since."""
+    difference: ReplayDifference = field(default_factory=ReplayDifference._absent)
+    """Why it is paused."""
     outage_unix_ms: int = 0
     """Since when it waits for a provider; 0 once it has got further."""
     sequence: int = 0

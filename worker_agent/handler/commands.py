@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.features.tasks.differences import Difference
 from worker_agent.runtime.requests import Changes, Invocation, Request
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.webhooks.endpoint import Routed
@@ -30,6 +31,7 @@ class HandlerResult(msgspec.Struct, array_like=True):
     error_code: str = ""
     finish_reason: str = ""
     resident: str = ""
+    difference: Difference | None = None
     started_s: float = 0
     """Not part of the result: the host's monotonic time at which the handler was called, or 0."""
 

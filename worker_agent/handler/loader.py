@@ -9,18 +9,15 @@ import sysconfig
 import traceback
 from collections.abc import Callable
 from operator import attrgetter
-from pathlib import Path
 
-import coordinator
 from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import install_advice
 from worker_agent.handler.runner import describe_error
+from worker_agent.runtime.locations import FRAMEWORK_PATHS, app_frames
 from worker_agent.sdk.app import App
 
-_OWN = [each for each in Path(__file__).parents[1].iterdir() if each.name != "examples"]
-_FRAMEWORK = ("<", *map(str, _OWN), str(Path(coordinator.__file__).parent))
-_CALLERS = (*_FRAMEWORK, *(os.path.join(sysconfig.get_path("stdlib"), name) for name in ("asyncio", "concurrent")))
+_CALLERS = (*FRAMEWORK_PATHS, *(os.path.join(sysconfig.get_path("stdlib"), name) for name in ("asyncio", "concurrent")))
 _EXTRAS = {
     "agents": "openai-agents",
     "deepagents": "deepagents",
@@ -92,13 +89,3 @@ def format_traceback(error: BaseException) -> str:
     report = traceback.TracebackException.from_exception(error, compact=True)
     del report.stack[: next((at for at, each in enumerate(report.stack) if not each.filename.startswith(_CALLERS)), 0)]
     return "".join(report.format()).removesuffix("\n") + help_note(error) + "\n"
-
-
-def app_frames(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
-    """Return the frames of the app's own code, or else the first frame of an installed package."""
-    frames = [frame for frame in stack if not frame.filename.startswith(_FRAMEWORK)]
-    installed = [frame for frame in frames if "-packages" in frame.filename]
-    stdlib = sysconfig.get_path("stdlib")
-    return [frame for frame in frames if frame not in installed and not frame.filename.startswith(stdlib)] or installed[
-        :1
-    ]

@@ -243,7 +243,7 @@ class _Service:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=_valid_unicode(str(error))), Changes()
         except NonDeterministic as error:
             reason = _valid_unicode(str(error)[:ERROR_CHARS_MAX])
-            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_PAUSED, error=reason), Changes()
+            return HandlerResult(task_pb2.ATTEMPT_OUTCOME_PAUSED, error=reason, difference=error.difference), Changes()
         except NeedsResident as error:
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_RELEASED, error=str(error), resident=error.name), Changes()
         except NeedsOwnProcess as error:

@@ -15,7 +15,7 @@ from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from worker_agent.errors import PermanentError, RetryAfter, Suspended, Throttled
+from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
@@ -24,6 +24,7 @@ from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.chat.loading import preload
 from worker_agent.runtime.llm.intercept import meter_clients
+from worker_agent.runtime.locations import locate_definition, locate_raise
 from worker_agent.runtime.metering import cutoffs
 from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
 from worker_agent.runtime.metering.call import CallRefused
@@ -124,6 +125,9 @@ class Runner:
             self._meters[task] = meter
         try:
             result, changes = await self._run(invocation, runtime, replay, meter, on_start)
+        except NonDeterministic as error:
+            error.locate(locate_definition(self._app.handlers[invocation.name].function))
+            raise
         finally:
             self._meters.pop(task, None)
             self._contexts.pop(task, None)
@@ -173,7 +177,11 @@ class Runner:
                 except Exception as error:
                     if replay.order.is_replaying and not isinstance(error, _DELIBERATE) and not find_outage(error):
                         replay.check()  # The earlier attempts got further, so the code may have changed.
-                        await replay.order.catch_up(f"raises {describe_error(error)[:200]}")
+                        await replay.order.catch_up(
+                            f"raises {type(error).__name__}",
+                            location=locate_raise(error),
+                            detail=describe_error(error)[:200],
+                        )
                     raise
                 replay.check()
                 await replay.order.catch_up("returns")

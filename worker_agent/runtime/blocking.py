@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
 from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
@@ -12,6 +14,9 @@ from worker_agent.runtime.invoke import act_for, current_caller
 P = ParamSpec("P")
 T = TypeVar("T")
 Target = TypeVar("Target")
+
+blocked_thread: ContextVar[int | None] = ContextVar("blocked_thread", default=None)
+"""The id of the thread that waits for the current call, so that a message can name its line."""
 
 
 class BlockingView(Generic[Target]):
@@ -23,6 +28,7 @@ class BlockingView(Generic[Target]):
 
     def _wait(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop, with this thread's context variables, and return its result."""
+        blocked_thread.set(threading.get_ident())
         return asyncio.run_coroutine_threadsafe(run_for(current_caller(), call), self._loop).result()
 
 

@@ -621,6 +621,7 @@ class AttemptResult(_message.Message):
     FINISH_REASON_FIELD_NUMBER: _builtins.int
     RESIDENT_FIELD_NUMBER: _builtins.int
     BUDGET_RENEWS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -651,6 +652,10 @@ class AttemptResult(_message.Message):
     def wait(self) -> _task_pb2.WakeCondition:
         """Set with SUSPENDED."""
 
+    @_builtins.property
+    def difference(self) -> _task_pb2.ReplayDifference:
+        """Set with PAUSED. The owner adds the id."""
+
     def __init__(
         self,
         *,
@@ -668,10 +673,11 @@ class AttemptResult(_message.Message):
         finish_reason: _builtins.str = ...,
         resident: _builtins.str = ...,
         budget_renews_unix_ms: _builtins.int = ...,
+        difference: _task_pb2.ReplayDifference | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -676,6 +676,50 @@ class TaskQuestion(_message.Message):
 Global___TaskQuestion: _TypeAlias = TaskQuestion  # noqa: Y015
 
 @_typing.final
+class ReplayDifference(_message.Message):
+    """Why the app's code cannot replay a task. It has names from the code, and never a user's values."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    INPUTS_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Eight hexadecimal digits, which are equal for all tasks with the same name and summary."""
+    summary: _builtins.str
+    """One line, such as "step 'pay' differs from the recorded call in: amount"."""
+    advice: _builtins.str
+    """What to do about it."""
+    step: _builtins.str
+    """The name of the recorded step or wait that the handler does not repeat, if the difference is about one."""
+    location: _builtins.str
+    """"FILE:LINE" of what the handler does instead, or else of its definition."""
+    @_builtins.property
+    def inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of that step's inputs that differ, if the handler calls it with others."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        summary: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        step: _builtins.str = ...,
+        inputs: _abc.Iterable[_builtins.str] | None = ...,
+        location: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "id", b"id", "inputs", b"inputs", "location", b"location", "step", b"step", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplayDifference: _TypeAlias = ReplayDifference  # noqa: Y015
+
+@_typing.final
 class TaskInfo(_message.Message):
     """What a caller sees of a task. Lists leave out its payloads and errors, and a user's token gets fewer fields.
     Earlier servers send their stored Task in its place, so a field that both have keeps that one's number.
@@ -724,6 +768,7 @@ class TaskInfo(_message.Message):
     SIGNALS_FIELD_NUMBER: _builtins.int
     LAST_SIGNAL_ID_FIELD_NUMBER: _builtins.int
     IS_PAUSED_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
     OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -831,6 +876,10 @@ class TaskInfo(_message.Message):
         """Signals that it is not known to have consumed, oldest first."""
 
     @_builtins.property
+    def difference(self) -> Global___ReplayDifference:
+        """Why it is paused."""
+
+    @_builtins.property
     def pipeline(self) -> Global___StageInfo:
         """Set for pipeline items."""
 
@@ -862,6 +911,7 @@ class TaskInfo(_message.Message):
         signals: _abc.Iterable[Global___TaskSignal] | None = ...,
         last_signal_id: _builtins.str = ...,
         is_paused: _builtins.bool = ...,
+        difference: Global___ReplayDifference | None = ...,
         outage_unix_ms: _builtins.int = ...,
         sequence: _builtins.int = ...,
         submitted_unix_ms: _builtins.int = ...,
@@ -883,9 +933,9 @@ class TaskInfo(_message.Message):
         thread_position: _builtins.int = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1062,6 +1112,7 @@ class Task(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
     PAUSES_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
     OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
@@ -1213,6 +1264,10 @@ class Task(_message.Message):
         """The latest attempts, oldest first."""
 
     @_builtins.property
+    def difference(self) -> Global___ReplayDifference:
+        """The reason for the last of them."""
+
+    @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """From the submission."""
 
@@ -1248,6 +1303,7 @@ class Task(_message.Message):
         failures: _builtins.int = ...,
         losses: _builtins.int = ...,
         pauses: _builtins.int = ...,
+        difference: Global___ReplayDifference | None = ...,
         outage_unix_ms: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
@@ -1293,9 +1349,9 @@ class Task(_message.Message):
         questions: _abc.Iterable[Global___TaskQuestion] | None = ...,
         finish_reason: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

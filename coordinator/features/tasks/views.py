@@ -77,6 +77,8 @@ def publish(task: Task) -> TaskInfo:
             cost_usd=attempt.cost_usd,
             unpriced_calls=attempt.unpriced_calls,
         )
+    if task.pauses:
+        info.difference.CopyFrom(task.difference)
     if task.HasField("wait"):
         info.wait.until_unix_ms = task.wait.until_unix_ms
         info.wait.signals.extend(task.wait.signals)
@@ -137,6 +139,8 @@ def for_list(task: TaskInfo) -> TaskInfo:
             cost_usd=attempt.cost_usd,
             unpriced_calls=attempt.unpriced_calls,
         )
+    if task.is_paused:
+        summary.difference.CopyFrom(task.difference)
     if task.HasField("wait"):
         summary.wait.until_unix_ms = task.wait.until_unix_ms
         summary.wait.signals.extend(task.wait.signals[:WAITS_LISTED])

@@ -28,6 +28,7 @@ from langgraph.pregel._checkpoint import achannels_from_checkpoint
 from langgraph.pregel._task_status import read_task_statuses
 from langgraph.types import Command, Send
 
+from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.history import shorten_prompt
 from worker_agent.integrations.langgraph.checkpointer import address_of, config_of
@@ -82,7 +83,8 @@ async def prepare(run: GraphRun, loop: Any) -> None:
 
 def refuse(run: GraphRun, difference: str) -> None:
     """Pause the task with NonDeterministic, because the graph no longer matches its stored thread."""
-    run.adapter.fail(NonDeterministic(f"LangGraph thread {run.stored.id!r} {difference}; roll back, or restore it"))
+    found = Difference(summary=f"the LangGraph thread {difference}", advice="roll back, or restore it")
+    run.adapter.fail(NonDeterministic(found, detail=f"thread {run.stored.id!r}"))
 
 
 def _check(run: GraphRun, nodes: Mapping[str, Any], channels: Mapping[str, Any], row: Row) -> None:

@@ -17,6 +17,7 @@ from worker_agent.errors import NeedsOwnProcess, NonDeterministic, StaleRead
 from worker_agent.runtime.logs import current_logs
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
+from worker_agent.runtime.replay.differences import Action, explain
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.files import StepFiles
@@ -41,8 +42,6 @@ CHARS_PER_ITEM = 64
 """This many characters count as one item, because long numbers are slow to decode. SHARED_ITEMS_MAX is then 32 MB."""
 ENDING_S = 1
 """The time that an attempt gets to end for another reason, after its timeout has expired."""
-
-_ENTRY_DESCRIPTIONS = {"read": "a read of", "wait": "the wait", "wake": "the end of"}
 
 
 class Replay:
@@ -313,7 +312,7 @@ class Replay:
             return ENDING_S, ""
         missing = self.order.first_missing()
         if missing:
-            self._pause(missing, self.order.difference())
+            self._pause(missing, self.order.action_instead_of(missing))
             return ENDING_S, ""
 
         running = self.waits.running()
@@ -324,17 +323,15 @@ class Replay:
         unrepeatable = [each.name for each in innermost if not each.may_repeat]
         return left_s, min(unrepeatable, default="")
 
-    def _pause(self, missing: CallRecord, action: str) -> None:
+    def _pause(self, missing: CallRecord, action: Action) -> None:
         """End an attempt whose handler does not make the call that the journal has next."""
-        entry = _ENTRY_DESCRIPTIONS.get(missing.kind, "step")
-        difference = f"the journal has {entry} {missing.name!r} next, but the handler {action}"
+        difference = explain(missing, action)
         if self.journal.stale_key:
             # The new value has caused the difference, so no deployment could remove it. Fail instead of pausing.
-            problem = f"another writer changed state key {self.journal.stale_key!r}, and {difference}"
+            problem = f"another writer changed state key {self.journal.stale_key!r}, and {difference.summary}"
             self._fatal.unwind(StaleRead(f"{problem}; make the tasks serial, or append to a log instead"))
         else:
-            advice = "roll back, or use ctx.patched; take times and random values from ctx.now(), ctx.uuid() or a step"
-            self._fatal.unwind(NonDeterministic(f"{difference}; {advice}"))
+            self._fatal.unwind(NonDeterministic(difference, action.detail))
 
     def _replay_commit(self, record: CallRecord) -> None:
         self.commits.replay(record)

@@ -11,7 +11,8 @@ from typing import NoReturn
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from worker_agent.errors import Suspended
+from worker_agent.errors import NonDeterministic, Suspended
+from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.requests import R, Request, Runtime
@@ -29,6 +30,8 @@ class Fatal:
     def abort(self, error: BaseException) -> None:
         """Make the attempt end with an error, whatever the handler does."""
         self.error = self.error or error
+        if isinstance(error, NonDeterministic):
+            error.locate(locate_call(self._branches.root))
         # Mute the log during a suspension: the `finally` blocks run again when the handler really ends.
         self._mute_logs(isinstance(error, Suspended))
 

@@ -26,6 +26,12 @@ _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|resp
 """A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
 _LOCAL_MARK = "<"
 """The qualified name of a lambda or a local function contains this, as in "handler.<locals>.send"."""
+_FUNCTION = "()"
+"""The key of a step's function in `CallIdentity.inputs`."""
+_POSITIONS = [f"#{number}" for number in range(1, 13)]
+"""The keys of its positional arguments. Later ones get no fingerprint, so that an entry stays small."""
+_KEYWORDS_MAX = 12
+_KEYWORD_CHARS_MAX = 30
 PATH_STAND_IN = "/workspace-5f0c7e1ab94d"
 """Replaces the path of the workspace in digests and recorded results, because it differs in every attempt."""
 
@@ -45,11 +51,40 @@ class CallIdentity(NamedTuple):
     role: Role = "effect"
     is_constant: bool = False
     """Whether the inputs in the digest are immutable."""
+    inputs: Mapping[str, str] = {}
+    """The `fingerprint` of each input, by its name. They only serve to say which input has changed."""
+    function: Callable[..., Any] | None = None
+    """Its signature has the names of the positional arguments."""
 
 
 def digest(value: object) -> str:
     """Return a hash of a JSON value that ignores the order of keys."""
     return hashlib.blake2b(without_paths(_ENCODER.encode(value)).encode(), digest_size=16).hexdigest()
+
+
+def fingerprint(value: object) -> str:
+    """Return a short hash of a JSON value, for `CallIdentity.inputs`. A collision only makes a message less exact."""
+    return digest(value)[:6]
+
+
+def differing_inputs(recorded: Mapping[str, str], identity: CallIdentity) -> tuple[str, ...]:
+    """Return the names of the inputs that a call has changed, added or left out, compared with a recorded one."""
+    keys = [key for key in {**identity.inputs, **recorded} if identity.inputs.get(key) != recorded.get(key)]
+    names = {_FUNCTION: "its function"} | _positional_names(identity.function)
+    # An argument that is now passed by keyword has two keys, and one name.
+    return tuple(dict.fromkeys(names.get(key, key) for key in keys))
+
+
+def _positional_names(function: Callable[..., Any] | None) -> dict[str, str]:
+    """Return the names of a function's positional parameters, by their keys in `CallIdentity.inputs`."""
+    if function is None:
+        return {}
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
+        return {}
+    names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    return dict(zip(_POSITIONS, names, strict=False))
 
 
 def without_paths(text: str) -> str:
@@ -74,12 +109,19 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
     positional = list(map(inputs.describe, args))
     keywords = {key: inputs.describe(value) for key, value in kwargs.items()}
     module = getattr(function, "__module__", None) or ""
+    function_name = _name(function)
+    fingerprints = {_FUNCTION: fingerprint(function_name)}
+    fingerprints.update(zip(_POSITIONS, map(fingerprint, positional), strict=False))
+    for key in sorted(keywords)[:_KEYWORDS_MAX]:
+        fingerprints[key[:_KEYWORD_CHARS_MAX]] = fingerprint(keywords[key])
     return CallIdentity(
         name=name,
-        digest=digest([name, _name(function), positional, keywords]),
+        digest=digest([name, function_name, positional, keywords]),
         is_opaque=_hides_inputs(function) or inputs.is_opaque,
         role="model" if _MODEL_MODULES.fullmatch(module) else "effect",
         is_constant=inputs.is_constant,
+        inputs=fingerprints,
+        function=function,
     )
 
 

@@ -19,7 +19,10 @@ from functools import partial
 
 import msgspec
 
+from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
+from worker_agent.runtime.replay.differences import Action, closest_action
+from worker_agent.runtime.replay.identity import CallIdentity
 from worker_agent.runtime.replay.records import CallRecord
 
 ITERATIONS = 16
@@ -59,7 +62,7 @@ class Order:
         patience_s: float,
         linger: Callable[[], Awaitable[None]] | None,
         on_commit: Callable[[CallRecord], None],
-        on_stuck: Callable[[CallRecord, str], None],
+        on_stuck: Callable[[CallRecord, Action], None],
     ) -> None:
         self.returned = 0
         """The number of the last call that has returned."""
@@ -77,7 +80,7 @@ class Order:
         """The entries that the handler has not matched, in the order in which their calls began."""
         self._last_loaded = 0
         """The number of the last entry of the earlier attempts."""
-        self._new_calls: dict[asyncio.Future[None], str] = {}
+        self._new_calls: dict[asyncio.Future[None], Action] = {}
         """The calls that wait for the end of the replay, each with its description."""
         self._queued_callers = 0
         """The number of callers that wait for their turn."""
@@ -157,13 +160,16 @@ class Order:
         finally:
             self._queued_callers -= 1
 
-    async def catch_up(self, action: str) -> None:
-        """Wait until the replay is over. `action` says what the handler does, as in "calls step 'send'"."""
+    async def catch_up(
+        self, text: str, *, identity: CallIdentity | None = None, location: str = "", detail: str = ""
+    ) -> None:
+        """Wait until the replay is over. The arguments describe what the handler does, as an `Action`."""
         # Just after a replay, the calls that have waited for its end go first.
         if not self.is_replaying and not self._new_calls:
             return
         end_of_replay = self._loop.create_future()
-        self._new_calls[end_of_replay] = action
+        location = location or locate_call(self._branches.root)
+        self._new_calls[end_of_replay] = Action(text=text, location=location, identity=identity, detail=detail)
         try:
             self._advance()
             await self._branches.block(end_of_replay)
@@ -229,9 +235,9 @@ class Order:
         """Return the entry that blocked calls are waiting for, if any."""
         return next(iter(self._unmatched), None) if self._is_blocking_handler else None
 
-    def difference(self) -> str:
-        """Say what the handler does instead of matching the next entry."""
-        return next(iter(self._new_calls.values()), "goes on to a later call")
+    def action_instead_of(self, missing: CallRecord) -> Action:
+        """Return what the handler does instead of matching an entry."""
+        return closest_action(missing, list(self._new_calls.values()))
 
     def extend_patience(self, duration_s: float) -> None:
         """Add to the time for which a replay may be blocked, and count that time anew."""
@@ -256,7 +262,7 @@ class Order:
             self._timer = asyncio.ensure_future(self._linger())
             self._timer.add_done_callback(partial(self._end_lingering, missing))
         else:
-            self._on_stuck(missing, self.difference())
+            self._on_stuck(missing, self.action_instead_of(missing))
 
     def _end_lingering(self, missing: CallRecord, lingering: asyncio.Future[None]) -> None:
         has_succeeded = not lingering.cancelled() and not lingering.exception()

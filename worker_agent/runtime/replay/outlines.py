@@ -13,6 +13,7 @@ import json
 from collections.abc import Container
 from typing import TypeVar
 
+from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.requests import Changes
@@ -68,10 +69,11 @@ class OutlineChecker:
         may_be_renamed = bool(added and omitted)
         has_longer_log = any(recorded.get(label) for label in added)
         if may_be_renamed or has_longer_log:
-            raise NonDeterministic(
-                "before a wait that the task has passed, the handler now changes other keys, or appends more to a log; "
-                f"take keys from ctx.uuid(), ctx.now() or a step. After a deployment, {_ADVICE}"
+            summary = (
+                "before a wait that the task has passed, the handler now changes other keys, or appends more to a log"
             )
+            advice = f"take keys from ctx.uuid(), ctx.now() or a step. After a deployment, {_ADVICE}"
+            raise NonDeterministic(Difference(summary=summary, advice=advice))
         self._omitted |= omitted
 
         def only_added(kind: str, items: dict[str, T]) -> dict[str, T]:
@@ -100,7 +102,6 @@ class OutlineChecker:
 
     def _refuse_if_omitted(self, kind: str, key: str) -> None:
         if _label(kind, key) in self._omitted:
-            raise NonDeterministic(
-                f"the task has already changed {kind} {key!r} before a wait, and the handler now does so only "
-                f"after it; {_ADVICE}"
-            )
+            # A key is often made from a user's values.
+            summary = f"the task has already changed a {kind} before a wait, and the handler now does so only after it"
+            raise NonDeterministic(Difference(summary=summary, advice=_ADVICE), detail=f"{kind} {key!r}")

@@ -10,7 +10,7 @@ so the journal shows which calls may depend on which.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -78,6 +78,8 @@ class CallRecord:
     """What a step has changed in the open workspace. It has at most one item."""
     woken_by: WakeCause | None = None
     """For the end of a wait, unless its time had come."""
+    inputs: Mapping[str, str] | None = None
+    """For a step: `CallIdentity.inputs`."""
 
     # The rest is written together with the entry but is not part of it, so a loaded record does not have it.
     logs: Logs = field(default_factory=dict)
@@ -133,6 +135,8 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
     else:
         details = record.woken_by
     key = [record.path, record.role, record.began_after, record.number, record.is_ordered, output_ranges, details]
+    if record.inputs:
+        key.append(record.inputs)
     return JournalEntry(
         kind=record.kind,
         key=compact_json(key),
@@ -145,7 +149,7 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
 
 def from_entry(entry: JournalEntry) -> CallRecord:
     """Undo `to_entry`."""
-    path, role, began_after, number, is_ordered, output_ranges, details = json.loads(entry.key)
+    path, role, began_after, number, is_ordered, output_ranges, details, *inputs = json.loads(entry.key)
     record = CallRecord(
         entry.kind,
         path=path,
@@ -157,6 +161,7 @@ def from_entry(entry: JournalEntry) -> CallRecord:
         value=entry.value,
         started_ms=entry.started_unix_ms,
         finished_ms=entry.finished_unix_ms,
+        inputs=inputs[0] if inputs else None,
     )
     if output_ranges:
         record.output = [index for start, stop in output_ranges for index in range(start, stop)]

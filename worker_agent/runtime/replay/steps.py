@@ -17,6 +17,7 @@ from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
+from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
@@ -112,10 +113,11 @@ class Steps:
             self._refuse_second_caller(outer, identity, caller)
         path = outer.next_path(identity.digest)
         call = self._matcher.begin("step", outer, path=path, name=identity.name, role=identity.role)
+        call.inputs = identity.inputs
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:
-                await self._wait_for_end_of_replay(call)
+                await self._wait_for_end_of_replay(call, identity)
             scope = CallScope(
                 owner=caller, parent=outer, name=call.name, path=path, step=path, is_covered=not call.is_ordered
             )
@@ -156,18 +158,16 @@ class Steps:
         try:
             return result_type.decode(self._admit(self._files.with_path(text)))
         except ValueError as error:
-            problem = f"the recorded result of step {record.name!r} does not fit its return type"
-            self._fatal.fail(NonDeterministic(f"{problem} ({first_problem(error)}); restore the type"))
+            summary = f"the recorded result of step {record.name!r} does not fit its return type"
+            difference = Difference(summary=summary, advice="restore the type", step=record.name)
+            self._fatal.fail(NonDeterministic(difference, detail=first_problem(error)))
 
     # Starting a step
 
-    async def _wait_for_end_of_replay(self, call: CallRecord) -> None:
+    async def _wait_for_end_of_replay(self, call: CallRecord, identity: CallIdentity) -> None:
         if call.path in self._journal.unfinished or self._matcher.may_overtake(call):
             return
-        action = f"calls step {call.name!r}"
-        if any(each.name == call.name for each in self._journal.unmatched_steps()):
-            action += " with other inputs or code"
-        await self._order.catch_up(action)
+        await self._order.catch_up(f"calls step {call.name!r}", identity=identity)
 
     @asynccontextmanager
     async def working(self, name: str, role: Role, is_node: bool = False) -> AsyncIterator[None]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
+from coordinator.features.tasks.differences import describe
 from worker_agent.runtime.llm.errors import describe_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
@@ -47,7 +48,7 @@ def ended_attempts(task: Task) -> list[TaskAttempt]:
 
 
 def cause_of(task: Task) -> str:
-    """Return why a task is in an outage or paused, without a provider's message, which may quote a prompt."""
+    """Return why a task is in an outage, without a provider's message, which may quote a prompt."""
     error = ended_attempts(task)[-1].error
     return describe_fault(error) or " ".join(error.split())[:CAUSE_CHARS_MAX]
 
@@ -72,7 +73,9 @@ class Obstacles:
             self.remove(entry)
         last = ended_attempts(task)[-1]
         if task.pauses:
-            self.paused[entry] = Pause(version=last.app_version, cause=cause_of(task), is_repeated=task.pauses > 1)
+            self.paused[entry] = Pause(
+                version=last.app_version, cause=describe(task.difference), is_repeated=task.pauses > 1
+            )
         elif last.is_over_quota:
             self.over_quota.add(entry)
 

@@ -131,8 +131,9 @@ def report_obstacles(sample: Sample, obstacles: Obstacles, *, slots_in_outage: i
     if paused:
         oldest = min(paused, key=lambda entry: entry.sequence)
         pause = obstacles.paused[oldest]
-        difference = _without_advice(pause.cause)
-        sample.notes["tasks_paused"] = f"task {oldest.name}: {difference} (version {pause.version}, task {oldest.id})"
+        sample.notes["tasks_paused"] = (
+            f"task {oldest.name}: {pause.cause}, in version {pause.version}, task {oldest.id}"
+        )
 
 
 def _without_advice(reason: str) -> str:

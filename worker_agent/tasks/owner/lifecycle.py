@@ -16,6 +16,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptUsage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.runtime.backoff import backoff_s
+from coordinator.features.tasks import differences
 from coordinator.features.tasks.model import (
     CLASSES,
     ERROR_CHARS_MAX,
@@ -210,8 +211,10 @@ def _count_obstacles(task: Task, result: AttemptResult, now_ms: int) -> None:
     """Track a task's pauses, outage and interruptions. Any other outcome ends a pause or an outage."""
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_PAUSED:
         task.pauses += 1
+        task.difference.CopyFrom(differences.to_message(task.name, result.difference))
     else:
         task.pauses = 0
+        task.ClearField("difference")
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_OUTAGE:
         task.outage_unix_ms = task.outage_unix_ms or now_ms
     else:

@@ -23,7 +23,8 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from worker_agent.errors import Throttled
-from worker_agent.handler.loader import add_app_directory, app_frames, format_traceback, load_app
+from worker_agent.handler.loader import add_app_directory, format_traceback, load_app
+from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.logs import LOG_FORMAT
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.testing.foreground.effects import EffectGuard

@@ -40,9 +40,9 @@ from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
 from coordinator.features.threads.calls import ThreadCalls
-from worker_agent.handler.loader import app_frames
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime import requests
+from worker_agent.runtime.locations import app_frames
 from worker_agent.runtime.replay.inbox import STEP_NAME
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.runtime.replay.journal import Journal

@@ -57,7 +57,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         ("name", task.name),
         ("pipeline", pipeline.name and f"{pipeline.name}, stage {task.pipeline.stage + 1} of {len(pipeline.stages)}"),
         ("state", _state_text(task)),
-        ("reason", task.waiting_reason),
+        *(difference_facts(task.difference) if task.is_paused else [("reason", task.waiting_reason)]),
         ("signals", signals and f"{signals} (not taken yet)"),
         ("error", task.error),
         ("user", task.user),
@@ -87,6 +87,16 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         _attempt_text(each, overview.log(task.pipeline.stage, each.number, each.error)) for each in task.attempts
     ]
     return join_sections(*sections)
+
+
+def difference_facts(difference: records.ReplayDifference) -> list[tuple[str, str]]:
+    """Return the labelled lines that explain a pause."""
+    return [
+        ("reason", difference.summary),
+        ("line", difference.location),
+        ("difference", difference.id),
+        ("what to do", difference.advice),
+    ]
 
 
 def _state_text(task: records.TaskInfo) -> str:
@@ -190,7 +200,24 @@ def tasks_table(response: records.ListTasksResponse) -> str:
         for task in response.tasks
     ]
     columns = [*map(Column, ("ID", "NAME", "USER", "CLASS", "STATE")), *_numbers("AGE")]
-    return _listing(response, table(columns, rows) if rows else "", "no tasks")
+    listing = _listing(response, table(columns, rows) if rows else "", "no tasks")
+    pauses = _pauses_text(response.tasks)
+    return join_sections(listing, pauses) if pauses else listing
+
+
+def _pauses_text(tasks: Sequence[records.TaskInfo]) -> str:
+    """Format the differences of the paused tasks, most common first, or return ""."""
+    groups: dict[str, list[records.TaskInfo]] = {}
+    for task in tasks:
+        if task.is_paused:
+            groups.setdefault(task.difference.id, []).append(task)
+    lines = []
+    for group in sorted(groups.values(), key=len, reverse=True):
+        example = group[0]
+        difference = example.difference
+        lines.append(f"difference {difference.id} pauses {len(group)} of these, such as {example.id}")
+        lines.append(f"  {difference.location}: {difference.summary}")
+    return join_lines(*lines)
 
 
 def dead_letters_table(response: records.ListTasksResponse) -> str:

@@ -55,7 +55,7 @@ async def test_an_inserted_closure_pauses_the_task_until_the_rollback() -> None:
     with pytest.raises(Crash):
         await run(tester := serve(handler))
     is_deployed = True
-    with pytest.raises(NonDeterministic, match="'act' with other inputs or code"):
+    with pytest.raises(NonDeterministic, match="'act' differs from the recorded call in: its function"):
         await run(tester)
     is_deployed = False
     await run(tester)

@@ -7,7 +7,7 @@ from msgspec.structs import asdict
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAssignment
 from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
-from coordinator.features.tasks import model
+from coordinator.features.tasks import differences, model
 from worker_agent.errors import user_facing
 from worker_agent.handler.commands import HandlerResult
 from worker_agent.quotas.attempt import AttemptQuotas
@@ -47,6 +47,8 @@ def result_of_handler(handled: HandlerResult, *, has_late_child: bool) -> Attemp
     """Return the result of an attempt whose handler has returned or raised."""
     fields = asdict(handled)
     del fields["started_s"]  # It belongs in the report.
+    if handled.difference:
+        fields["difference"] = differences.to_message("", handled.difference)
     result = AttemptResult(**fields)
     result.is_child_late = has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
     return result

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
+from coordinator.features.tasks import differences
 from coordinator.features.tasks.model import CAUSE
 from coordinator.features.tasks.notices import NoticeKind, notice_text
 from worker_agent.tasks.dispatcher.entries import Phase
@@ -85,7 +86,8 @@ class Reasons:
             if not lacks_instance:
                 return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}")
         if task.pauses and entry.has_wait:
-            return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause_of(task)}")
+            cause = differences.describe(task.difference)
+            return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause}")
         return None
 
     def _provider_fault(self, entry: LiveTask) -> str:

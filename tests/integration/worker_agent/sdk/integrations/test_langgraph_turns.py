@@ -280,7 +280,7 @@ async def test_a_renamed_node_pauses_a_waiting_task_until_the_rollback(shape: st
         await tester.start("turn", user="ann", task_id="1")
         deployed.graph = versions[1]
         await answer_all(tester, "1", lambda _: True)
-        with pytest.raises(TaskFailed, match=r"NonDeterministic: LangGraph thread 't'.*(send|deliver)"):
+        with pytest.raises(TaskFailed, match=r"NonDeterministic: the LangGraph thread .*(send|deliver)"):
             await tester.result("1")
         assert not sent
         deployed.graph = versions[0]

@@ -105,10 +105,10 @@ def test_one_bad_key_pages_nobody_while_the_handler_succeeds_for_others(pool: Po
 def test_only_a_repeated_pause_is_a_problem(pool: Pool) -> None:
     """It names the difference, also for the next dispatcher, and ends with the task's next step."""
     pool.submit()
-    pool.finish("PAUSED", error="step 'send' was not repeated")
+    pool.finish("PAUSED", difference={"summary": "step 'send' was not repeated"})
     assert not pool.problems()
     pool.pass_time(1)
-    pool.finish("PAUSED", error="step 'send' was not repeated")
+    pool.finish("PAUSED", difference={"summary": "step 'send' was not repeated"})
     for _ in range(2):
         (problem,) = pool.problems()
         assert "task work: step 'send' was not repeated" in problem

@@ -206,14 +206,14 @@ def test_a_paused_task_lets_the_next_one_run_and_waits_without_limit(fleet: Flee
     """It is tried again with backoff, and told how often it was paused."""
     fleet.attach(app_version="bad")
     paused, second = (fleet.submit("chat", "P1", user="ann", attempts_max=1) for _ in range(2))
-    fleet.finish("PAUSED", error=DIFFERENCE)
+    fleet.finish("PAUSED", difference={"summary": DIFFERENCE})
     assert ("paused" in fleet.reason(paused), DIFFERENCE in fleet.reason(paused)) == (True, True)
     assert fleet.finish() == second
     delays_s = []
     for pauses in range(1, 14):
         delays_s.append(until_assigned(fleet))
         assert fleet.assigned[0].assignment.pauses == pauses
-        fleet.finish("PAUSED", error=DIFFERENCE)
+        fleet.finish("PAUSED", difference={"summary": DIFFERENCE})
         fleet.failover()
         assert fleet.submit("chat", user="ann") == fleet.finish()
     assert (delays_s[0], 480 <= delays_s[-1] <= 600) == (1, True)

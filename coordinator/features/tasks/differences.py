@@ -1,0 +1,55 @@
+"""Why a replay did not repeat a task's journal. Pure.
+
+The invariant: a difference holds names from the app's code, and never an argument, a result or an exception's message.
+So it may be shown to roles that cannot read a user's data, and it is equal for all tasks that one change has paused.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+
+from coordinator.api.v1.task_pb2 import ReplayDifference
+
+TEXT_CHARS_MAX = 400
+INPUTS_MAX = 10
+
+
+@dataclass(frozen=True, kw_only=True)
+class Difference:
+    """A `ReplayDifference` as a handler process finds it. The fields are described there."""
+
+    summary: str
+    advice: str = ""
+    step: str = ""
+    inputs: tuple[str, ...] = ()
+    location: str = ""
+
+
+def difference_id(task_name: str, summary: str) -> str:
+    """Return the id of a difference. It leaves out the location, which any edit above that line would change."""
+    text = f"{task_name}\n{_one_line(summary)}"
+    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+
+
+def to_message(task_name: str, difference: Difference | ReplayDifference) -> ReplayDifference:
+    """Return a difference with its id, and small enough for a task's record."""
+    return ReplayDifference(
+        id=difference_id(task_name, difference.summary),
+        summary=_one_line(difference.summary),
+        advice=_one_line(difference.advice),
+        step=_one_line(difference.step),
+        inputs=[_one_line(name) for name in difference.inputs[:INPUTS_MAX]],
+        location=_one_line(difference.location),
+    )
+
+
+def describe(difference: ReplayDifference) -> str:
+    """Return a difference as one clause, without the advice."""
+    place = f" at {difference.location}" if difference.location else ""
+    return f"{difference.summary} (difference {difference.id}{place})"
+
+
+def _one_line(text: str) -> str:
+    valid_text = text.encode(errors="replace").decode()
+    return " ".join(valid_text.split())[:TEXT_CHARS_MAX]
