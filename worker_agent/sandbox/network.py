@@ -1,7 +1,7 @@
 """Open the connections that a sandbox or a browser asks for, if the policy permits them.
 
-Invariant: a name is resolved once, and the connection goes to an address that was checked. A second DNS answer or an
-unusual spelling of an address therefore changes nothing.
+Invariant: a name is parsed once and resolved once, and the connection goes to an address that was checked. A second DNS
+answer or an unusual spelling therefore changes nothing.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import psutil
 from cachetools import TTLCache
 
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.hosts import Address
-from worker_agent.sandbox.policy import EgressPolicy, is_public, parse_address
+from coordinator.common.model.hosts import Address, Destination, parse_address
+from worker_agent.sandbox.policy import EgressPolicy, is_public
 
 CONNECT_TIMEOUT_S = 10.0
 """For each address of a host."""
@@ -57,16 +57,21 @@ class Network:
             _log.warning("%s%s", message, " (further refusals may be omitted for a minute)" if is_last else "")
         return HostRefused(message)
 
-    async def connect(self, name: str, port: int, resolver: Executor) -> Streams:
-        """Connect to a lowercase host name or an address. Raises HostRefused or OSError."""
-        if self._policy.is_blocked(name):  # Most pages cause this, so it is not logged.
+    async def connect(self, host: str, port: int, resolver: Executor) -> Streams:
+        """Connect to a host name or an address, as a client has sent it. Raises HostRefused or OSError."""
+        refused = f"the {self._section} may not reach {host!r:.260} on port {port}"
+        try:
+            destination = Destination.parse(host, port)
+        except ValueError:
+            raise self.refusal(f"{refused}: it is neither a host name nor an address in the usual form") from None
+        name = str(destination.host)
+        if self._policy.is_blocked(destination):  # Most pages cause this, so it is not logged.
             raise HostRefused(f"the browser may not reach {name!r}: it is in browser.blocked_hosts")
-        refused = f"the {self._section} may not reach {name!r:.260} on port {port}"
-        if not self._policy.is_listed(name, port):
+        if not self._policy.is_listed(destination):
             raise self.refusal(f"{refused}: it is not among the hosts of this ctx.workspace block")
         addresses, own = await asyncio.get_running_loop().run_in_executor(resolver, _resolve, name)
         failure: OSError | None = None
-        for address in self._policy.permitted(name, port, addresses, own):
+        for address in self._policy.permitted(destination, addresses, own):
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     if self._upstream and is_public(address, own) and not urllib.request.proxy_bypass(name):

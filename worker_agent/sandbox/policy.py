@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from contextlib import suppress
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, ip_network
 
-from coordinator.common.model.hosts import Address, HostRule
+from coordinator.common.model.hosts import Address, Destination, HostRule
 
 _GLOBAL_UNICAST = ip_network("2000::/3")
 _NAT64 = ip_network("64:ff9b::/96")
@@ -20,12 +19,6 @@ _SPECIAL = [
     ip_network("2002::/16"),  # 6to4.
     ip_network("3fff::/20"),  # Documentation.
 ]
-
-
-def parse_address(text: str) -> Address:
-    """Parse an IP address. An IPv4-mapped address becomes the IPv4 address that it connects to."""
-    address = ip_address(text)
-    return address.ipv4_mapped or address if isinstance(address, IPv6Address) else address
 
 
 def is_public(address: Address, own: Collection[Address]) -> bool:
@@ -50,21 +43,25 @@ class EgressPolicy:
         self._blocked_suffixes = tuple(f".{host.lower()}" for host in blocked)
         self._only = None if only is None else list(only)
 
-    def is_blocked(self, name: str) -> bool:
-        """Whether a lowercase host name is in a blocked domain."""
-        return f".{name}".removesuffix(".").endswith(self._blocked_suffixes)
+    def is_blocked(self, destination: Destination) -> bool:
+        """Whether a destination is in a blocked domain."""
+        return f".{destination.host}".endswith(self._blocked_suffixes)
 
-    def is_listed(self, name: str, port: int) -> bool:
-        """Whether `only` covers a lowercase host name or an address. It needs no lookup, which could carry data out."""
-        address = None
-        with suppress(ValueError):
-            address = parse_address(name)
-        return self._only is None or any(rule.matches(name, address, port) for rule in self._only)
+    def is_listed(self, destination: Destination) -> bool:
+        """Whether `only` covers a destination. It needs no lookup, which could carry data out."""
+        return self._only is None or any(rule.matches(destination) for rule in self._only)
 
-    def permitted(self, name: str, port: int, addresses: Iterable[Address], own: Collection[Address]) -> list[Address]:
-        """Return those addresses of a lowercase host name to which a connection may go."""
+    def permitted(
+        self, destination: Destination, addresses: Iterable[Address], own: Collection[Address]
+    ) -> list[Address]:
+        """Return those of a destination's addresses to which a connection may go."""
+        if self._is_allowed(destination):
+            return list(addresses)
         return [
             address
             for address in addresses
-            if is_public(address, own) or any(rule.matches(name, address, port) for rule in self._allowed)
+            if is_public(address, own) or self._is_allowed(Destination(address, destination.port))
         ]
+
+    def _is_allowed(self, destination: Destination) -> bool:
+        return any(rule.matches(destination) for rule in self._allowed)

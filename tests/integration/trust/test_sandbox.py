@@ -165,6 +165,19 @@ def test_a_block_can_narrow_the_network_but_not_widen_it(client: ClusterClient, 
     assert succeeding(client, fetch, hosts=[]) == succeeding(client, fetch, hosts=["*.example.com"]) == []
 
 
+def test_a_nul_byte_does_not_pass_a_host_off_as_a_listed_one(client: ClusterClient, site: str) -> None:
+    """The resolver would stop at the NUL byte, and the list would see only the suffix."""
+    host, port = site.split(":")
+    source = f"""
+import os, socket, urllib.parse
+proxy = urllib.parse.urlsplit(os.environ["http_proxy"])
+connection = socket.create_connection((proxy.hostname, proxy.port))
+connection.sendall(b"CONNECT {host}\\0.example.com:{port} HTTP/1.1\\r\\n\\r\\n")
+print(connection.recv(1000).decode())
+"""
+    assert "403 Forbidden" in shell(client, python(source), hosts=["*.example.com"]).stdout
+
+
 def test_a_program_calls_the_model_as_its_user_and_cannot_pose_as_it(
     client: ClusterClient, model: ScriptedModel
 ) -> None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coordinator.common.model.hosts import HostRule
+from coordinator.common.model.hosts import Destination, HostRule
 from worker_agent.sandbox.disk import DiskLimit
 from worker_agent.sandbox.policy import EgressPolicy
 
@@ -21,7 +21,34 @@ def test_a_block_reaches_only_its_listed_hosts() -> None:
         ("api.github.com", 22),
         ("dns.google", 53),
     ]
-    assert [each for each in listed + others if policy.is_listed(*each)] == listed
+    assert [each for each in listed + others if policy.is_listed(Destination.parse(*each))] == listed
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        "localhost\0.github.com",
+        "127.0.0.1 .github.com",
+        "evil.example\n.github.com",
+        "evil.example%00.github.com",
+        "evil.example/.github.com",
+        "::ffff:127.0.0.1%.github.com",
+        ".github.com",
+        "api.github.com\n",
+        "2130706433",
+        "0x7f.1",
+        "",
+    ],
+)
+def test_a_host_that_a_resolver_could_read_differently_is_invalid(host: str) -> None:
+    """The C library ends a name at a NUL byte, and an address at a space or a zone."""
+    with pytest.raises(ValueError, match=r"invalid host|does not appear to be"):
+        Destination.parse(host, 443)
+
+
+def test_spellings_of_one_host_are_one_destination() -> None:
+    assert Destination.parse("PyPI.org.", 443) == Destination("pypi.org", 443)
+    assert Destination.parse("::ffff:8.8.8.8", 53) == Destination.parse("8.8.8.8", 53)
 
 
 @pytest.mark.parametrize(
