@@ -16,6 +16,7 @@ from pydantic import BaseModel, ValidationError
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadMatch, ThreadRewind
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
+from coordinator.common.runtime.http.listener import hold_body
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.history import decode_value
@@ -207,13 +208,16 @@ class ThreadRoutes:
 
 
 async def read_limited(request: web.Request, bytes_max: int) -> bytes:
-    """Return a request's body. Raises PayloadTooLarge or InvalidRequest."""
+    """Return a request's body. Raises PayloadTooLarge, InvalidRequest or Overloaded."""
     body = bytearray()
     async with aclosing(blobs.read_body(request)) as parts:
         async for part in parts:
             body += part
-            if max(len(body), request.content_length or 0) > bytes_max:
+            # An announced length counts in full, so that a body that has been let in is not refused halfway.
+            size_bytes = max(len(body), request.content_length or 0)
+            if size_bytes > bytes_max:
                 raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
+            hold_body(request, size_bytes)
     return bytes(body)
 
 

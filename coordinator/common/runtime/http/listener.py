@@ -28,7 +28,9 @@ from coordinator.common.runtime.sockets import accept_forever, listen
 BACKLOG = 4_096
 ANONYMOUS_MAX = 512
 CALLER_BODY_BYTES_MAX = 64 << 20
-"""The bodies of one caller's open requests."""
+"""The buffered bodies of one caller's open requests."""
+PORT_BODY_BYTES_MAX = 8 * CALLER_BODY_BYTES_MAX
+"""Those of all callers, since anybody may be able to sign up. Only `hold_body` applies it, so small requests go on."""
 PAUSE_S = 0.04
 """The pause after 10 ms of work during a flood. A heartbeat needs many loop iterations, so most must be short."""
 LINGER_S = 2.0
@@ -66,6 +68,10 @@ class _Load:
     requests: int = 0
     body_bytes: int = 0
 
+    def describe(self, caller: str) -> str:
+        """Return why the caller may not have more."""
+        return f"{caller} has {self.requests} open requests with {self.body_bytes} bytes; wait for some to finish"
+
 
 class HttpListener:
     """One port. Handlers call `admit_caller` once they know who is calling, and before they read a large body."""
@@ -97,6 +103,9 @@ class HttpListener:
         self._by_caller: dict[str, dict[HttpConnection, None]] = {}
         """Ordered sets, least recently used first. The caller "" has those that never authenticated."""
         self._loads: dict[str, _Load] = {}
+        self._body_bytes: dict[HttpConnection, int] = {}
+        """What each admitted request may have in memory."""
+        self._body_bytes_total = 0
         self._requests_max = 0
         """Of one caller. It is updated with each new connection."""
 
@@ -219,8 +228,8 @@ class HttpListener:
             _log.exception("an HTTP handler failed")
             raise
         finally:
-            if connection.is_authenticated:
-                self._count(connection.caller, -1, request)
+            if connection in self._body_bytes:
+                self._release(connection)
             connection.end()
 
     def _admit(self, request: web.Request, caller: str) -> None:
@@ -229,21 +238,48 @@ class HttpListener:
             return
         load = self._loads.get(caller, _Load())
         if load.requests >= self._requests_max or (request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX):
-            reason = f"{caller} has {load.requests} open requests with {load.body_bytes} bytes; wait for some to finish"
-            self._on_refusal("connection", "HTTP", reason, connection.address)
-            raise Overloaded(reason)
-        self._count(caller, 1, request)
+            raise self._refusal(connection, load.describe(caller))
+        # The connection reads this much ahead of the handler.
+        read_ahead_bytes = min(request.content_length or request.client_max_size, request.client_max_size)
+        body_bytes = read_ahead_bytes if request.body_exists else 0
+        self._loads[caller] = load
+        load.requests += 1
+        load.body_bytes += body_bytes
+        self._body_bytes[connection] = body_bytes
+        self._body_bytes_total += body_bytes
         self._unassign(connection)
         connection.caller = caller
         self._by_caller.setdefault(caller, {})[connection] = None
         connection.authenticate(request)
 
-    def _count(self, caller: str, sign: int, request: web.Request) -> None:
-        load, bytes_max = self._loads.setdefault(caller, _Load()), request.client_max_size
-        load.requests += sign
-        load.body_bytes += sign * min(request.content_length or bytes_max, bytes_max) * request.body_exists
+    def _hold(self, request: web.Request, size_bytes: int) -> None:
+        connection = self._connections.get(request.protocol)
+        if connection is None:
+            raise ConnectionResetError
+        added_bytes = size_bytes - self._body_bytes[connection]
+        if added_bytes <= 0:
+            return
+        load = self._loads[connection.caller]
+        if load.body_bytes + added_bytes > CALLER_BODY_BYTES_MAX:
+            raise self._refusal(connection, load.describe(connection.caller))
+        if self._body_bytes_total + added_bytes > PORT_BODY_BYTES_MAX:
+            raise self._refusal(connection, "the server is receiving too many large requests; try again")
+        load.body_bytes += added_bytes
+        self._body_bytes[connection] = size_bytes
+        self._body_bytes_total += added_bytes
+
+    def _release(self, connection: HttpConnection) -> None:
+        body_bytes = self._body_bytes.pop(connection)
+        self._body_bytes_total -= body_bytes
+        load = self._loads[connection.caller]
+        load.requests -= 1
+        load.body_bytes -= body_bytes
         if not load.requests:
-            del self._loads[caller]
+            del self._loads[connection.caller]
+
+    def _refusal(self, connection: HttpConnection, reason: str) -> Overloaded:
+        self._on_refusal("connection", "HTTP", reason, connection.address)
+        return Overloaded(reason)
 
     async def _announce_close(self, request: web.Request, response: web.StreamResponse) -> None:
         connection = self._connections.get(request.protocol)
@@ -262,6 +298,16 @@ def admit_caller(request: web.Request, caller: str) -> None:
         Overloaded: The caller already holds its share of the port's connections or memory.
     """
     request.app[_LISTENER]._admit(request, caller)
+
+
+def hold_body(request: web.Request, size_bytes: int) -> None:
+    """Count an admitted request as keeping this much of its body in memory, until its handler returns.
+
+    Raises:
+        Overloaded: The caller or the port has no room for that.
+        ConnectionError: The caller has gone.
+    """
+    request.app[_LISTENER]._hold(request, size_bytes)
 
 
 async def read_anonymous_body(request: web.Request, bytes_max: int) -> bytes:
@@ -290,7 +336,9 @@ async def read_anonymous_body(request: web.Request, bytes_max: int) -> bytes:
 
 
 async def stream_body(request: web.Request) -> AsyncIterator[bytes]:
-    """Yield an admitted caller's body, of any length. At most the application's `client_max_size` is buffered.
+    """Yield an admitted caller's body, of any length. At most the application's `client_max_size` is read ahead.
+
+    A handler that keeps what it has read must call `hold_body`.
 
     Raises:
         ConnectionError: The caller has gone, or was too slow.

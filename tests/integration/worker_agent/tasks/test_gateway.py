@@ -19,6 +19,7 @@ from click.testing import CliRunner
 from jsonschema_rs import Draft202012Validator
 
 from coordinator.cli.main import cli
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.dev.daemons import program
@@ -238,3 +239,24 @@ async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: Loc
     assert (await call(http, f"GET /v1/tasks/{accepted['id']}"))["state"] == "waiting"
     assert await asyncio.to_thread(cluster.process("w2").wait)
     assert cluster.process("w2").exit_status == 0
+
+
+async def test_one_token_cannot_fill_the_memory_with_unfinished_bodies(cluster: LocalCluster, http: Http) -> None:
+    """Two bodies of 29 MiB fit into its 64 MiB. Others are refused until one has gone, and small ones are served."""
+    head = (
+        "POST /v1/threads/chat/messages?user=ann HTTP/1.1\r\nHost: a\r\n"
+        f"Authorization: {http.headers['Authorization']}\r\nContent-Length: {29 << 20}\r\n\r\n"
+    )
+    streams = [await asyncio.open_connection(*split_address(gateway_address(cluster, "w1"))) for _ in range(4)]
+    answers = [asyncio.create_task(reader.readline()) for reader, _ in streams]
+    try:
+        for _, writer in streams:
+            writer.write(head.encode() + bytes(100_000))
+        await eventually("two are refused", lambda: sum(each.done() for each in answers) == 2)
+        assert {each.result() for each in answers if each.done()} == {b"HTTP/1.1 429 Too Many Requests\r\n"}
+        await call(http, "POST /v1/threads/chat/messages?user=ann", 400, data=b"not JSON")
+    finally:
+        for _, writer in streams:
+            writer.transport.abort()
+        await asyncio.gather(*answers, return_exceptions=True)
+    await call(http, "POST /v1/threads/chat/messages?user=ann", 400, data=io.BytesIO(bytes(10 << 20)))
