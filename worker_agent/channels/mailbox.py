@@ -8,6 +8,7 @@ mailbox.send(mail.sender, f"Re: {mail.subject}", "Thanks.", key=ctx.task_id, ref
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import html
 import imaplib
@@ -31,6 +32,8 @@ HEADER_CHARS_MAX = 4_000
 REFERENCES_MAX = 10
 """A reply names the conversation's first message, and this many of the latest."""
 _MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
+_PYTHON_CODECS = ("idna", "punycode", "raw-unicode-escape", "unicode-escape")
+"""Python decodes these, but they are not charsets. The first two take quadratic time."""
 _SMTP_LOGIN_CODES = (530, 534, 535)
 
 
@@ -115,7 +118,8 @@ def _one_line(value: str) -> str:
 
 def _decode_text(part: Message, data: bytes) -> str:
     try:
-        text = data.decode(part.get_content_charset("utf-8"), "replace")
+        charset = codecs.lookup(part.get_content_charset("utf-8")).name
+        text = data.decode("utf-8" if charset in _PYTHON_CODECS else charset, "replace")
     except (LookupError, ValueError):  # Real mail has charsets such as "unknown-8bit".
         text = data.decode(errors="replace")
     return text.encode(errors="replace").decode().replace("\r\n", "\n")  # UTF-7 can yield lone surrogates.

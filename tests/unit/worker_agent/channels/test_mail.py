@@ -134,6 +134,13 @@ def test_quoted_history_is_left_out(subject: str, text: str, expected: str) -> N
     assert own_text(Mail(subject=subject, text=text)) == expected
 
 
+@pytest.mark.parametrize("charset", ["punycode", "PunyCode", "unicode_escape"])
+def test_a_python_codec_is_no_charset(charset: str) -> None:
+    """Decoding punycode takes quadratic time, and a stranger chooses the charset."""
+    raw = f"Content-Type: text/plain; charset={charset}\r\n\r\n\\x41-kva".encode()
+    assert Mail.parse(raw).text == "\\x41-kva"
+
+
 def test_html_and_unknown_charsets_become_text() -> None:
     """A mail without a plain part is still read."""
     head = b"Subject: =?bad?q?Re:?=\r\nContent-Type: text/html; charset=unknown-8bit\r\n\r\n"
