@@ -6,6 +6,8 @@ across processes, hosts and releases.
 
 from __future__ import annotations
 
+import re
+
 from xxhash import xxh3_64_intdigest
 
 from coordinator.common.model.errors import InvalidRequest
@@ -40,6 +42,8 @@ GENERATION_KEY = f"{SYSTEM_PREFIX}user/generation"
 """The hidden key that an erased user keeps: a UserGeneration. It sorts after the threads."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
+_MISLEADING = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+"""White space at either end, control characters, line separators, and what changes the direction of text."""
 
 
 def check_key(key: str, what: str = "key") -> bytes:
@@ -57,6 +61,19 @@ def check_key(key: str, what: str = "key") -> bytes:
     if not 1 <= len(encoded) <= KEY_BYTES_MAX:
         raise InvalidRequest(f"a {what} must have 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {len(encoded)}")
     return encoded
+
+
+def check_user_id(user: str) -> None:
+    """Raise InvalidRequest unless a token, a task or a write may have this user.
+
+    People compare ids by eye, in lists and in "This address is now linked to ann", so "ann " must not pass for "ann".
+    """
+    if not isinstance(user, str) or not user.isascii() or not 1 <= len(user) <= KEY_BYTES_MAX:
+        check_key(user, "user")  # The usual id is valid without this call, which every turn would pay for.
+    if user.startswith(SYSTEM_PREFIX):
+        raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
+    if _MISLEADING.search(user):
+        raise InvalidRequest(f"user {user[:100]!r} has white space at an end or a control character; remove it")
 
 
 def key_hash(key: str) -> int:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
-from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.keys import check_user_id
 from coordinator.common.model.options import check_id
 
 TASK_NAMES_MAX = 100
@@ -32,9 +32,7 @@ class Scope:
         """Build a token's scope. Raises InvalidRequest, also for an empty user or list, which must not mean "all"."""
         names = frozenset([tasks] if isinstance(tasks, str) else tasks or ())
         if user is not None:
-            check_key(user, "user")
-            if user.startswith(SYSTEM_PREFIX):
-                raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
+            check_user_id(user)
         if tasks is not None and not 1 <= len(names) <= TASK_NAMES_MAX:
             raise InvalidRequest(f"the token lists {len(names)} tasks; list 1 to {TASK_NAMES_MAX}")
         for name in sorted(names):

@@ -43,6 +43,7 @@ from coordinator.common.model.keys import (
     SCHEDULE_PREFIX,
     SCHEDULES_MAX,
     SYSTEM_PREFIX,
+    check_user_id,
 )
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
@@ -370,7 +371,10 @@ def check_user(user: str, include_hidden: bool = False) -> None:
 
 def check_write(request: state_pb2.WriteRequest) -> None:
     """Raise InvalidRequest if the write is malformed or too large."""
-    check_user(request.user, request.include_hidden)
+    if request.include_hidden:
+        check_user(request.user, include_hidden=True)
+    else:
+        check_user_id(request.user)
     count = len(request.mutations)
     if request.sweeps_logs and (count or not request.include_hidden):
         raise InvalidRequest("sweeps_logs is for workers only; leave it unset")

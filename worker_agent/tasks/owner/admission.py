@@ -10,9 +10,8 @@ from copy import copy
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
-from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.keys import check_user_id
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
@@ -148,9 +147,7 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
     if submission.on_busy == catalog_pb2.ON_BUSY_INTERRUPT and (is_pipeline or not definition.serial):
         raise InvalidRequest(f"{submission.name} is not a serial task, so it cannot interrupt; omit on_busy")
 
-    if submission.user.startswith(SYSTEM_PREFIX):
-        raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
     if submission.user:
-        check_key(submission.user, "user")
+        check_user_id(submission.user)
     elif definition.serial and not definition.is_serial_in_thread:
         raise InvalidRequest(f"task {definition.name} runs serially per user; submit it with a user")
