@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 
-from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
+from coordinator.features.threads.model import channel_task
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user
-from worker_agent.channels.inbound import Receiver, Router
+from worker_agent.channels.inbound import Receiver, Router, submit_route
 from worker_agent.channels.links import Links
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.channels.outbound import Deliverer
@@ -66,9 +66,7 @@ class Channel(ABC):
             ctx: That of a task with `cross_user=True`.
             message: The message. A repetition of one of the sender's last 200 is dropped.
         """
-        route = channel_task(self.name, "route")
-        user = directory_user(message.address)
-        await ctx.submit(route, {"incoming": message}, user=user, deadline_s=CHANNEL_DEADLINE_S, detached=True)
+        await submit_route(ctx, self.name, message)
 
     async def is_known(self, ctx: Context, key: str) -> bool:
         """Return whether an address is linked or a link code is open, to skip costly checks of a stranger's message.

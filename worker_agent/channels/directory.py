@@ -69,9 +69,9 @@ class Directory:
         task_id = await self._submit(ctx, key, "put", entry=entry)
         await ctx.result(task_id)
 
-    async def take(self, ctx: Context, key: str) -> Entry | None:
-        """Delete a key's entry and return it. Only one caller gets it."""
-        task_id = await self._submit(ctx, key, "delete")
+    async def take(self, ctx: Context, key: str, *, only: Entry | None = None) -> Entry | None:
+        """Return a key's entry, and delete it unless it differs from `only`. Only one caller gets a deleted entry."""
+        task_id = await self._submit(ctx, key, "delete", entry=only)
         stored = await ctx.result(task_id)
         return Entry(**stored) if stored else None
 

@@ -6,7 +6,6 @@ import hmac
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -29,11 +28,11 @@ from coordinator.features.threads.model import (
 )
 from worker_agent.channels import model
 from worker_agent.channels.common import now_ms, raise_outage_if_pool_is_full, submit_detached
-from worker_agent.channels.directory import Directory, Entry
+from worker_agent.channels.directory import Directory, Entry, directory_user
 from worker_agent.channels.links import CODE_TTL_S, Link, Links
-from worker_agent.channels.model import Answer, Incoming, Media
+from worker_agent.channels.model import Answer, Incoming, Media, Outgoing
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
-from worker_agent.errors import PermanentError
+from worker_agent.errors import Outage, PermanentError
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.requests import SendSignal, Signal
 from worker_agent.sdk.context import Context, current_context
@@ -43,6 +42,7 @@ RECEIVED_KEPT = 200
 NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
 ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
 ANSWER_NEEDS_CODE = "To answer the question, please add its number to your YES or NO."
+UNLINKED = "This address is no longer linked."
 
 
 class Router:
@@ -53,33 +53,26 @@ class Router:
         self._directory = directory
 
     async def route(self, ctx: Context, incoming: Incoming) -> None:
-        """Pass a message to the user that its sender is linked to, or that its code is for."""
-        new_entry = await self._redeem_code(ctx, incoming.text)
+        """Pass a message to the user that its sender is linked to, or else to the one that its code is for.
+
+        A code from a linked address stays unused. Otherwise whoever got a person to open their own link would read that
+        person's next messages.
+        """
         address_key = self._directory.state_key(incoming.address)
         stored = await ctx.state.get(address_key)
-        old_entry = Entry(**stored) if stored else None
-        entry = new_entry or old_entry
+        if stored:
+            try:
+                await self._pass_on(ctx, incoming, Entry(**stored), has_valid_code=False)
+                return
+            except UserErased:
+                await ctx.state.delete(address_key)
+
+        entry = await self._redeem_code(ctx, incoming.text)
         if entry is None:
             return  # A stranger gets no answer, and leaves no state.
-
-        arguments = {"incoming": incoming, "since_ms": entry.since_ms, "has_valid_code": new_entry is not None}
-        try:
-            await self._submit_for(ctx, entry, "receive", arguments)
-        except UserErased:
-            if new_entry is None:  # It is the address's entry that the erasure has voided, and not a code's.
-                await ctx.state.delete(address_key)
-            return
-        except (UserSuspended, QuotaExceeded, QueueFull) as error:
-            raise_outage_if_pool_is_full(error)
-            ctx.log.warning("refused a message: %s", error)
-            return
-
-        if new_entry is None:
-            return
-        await ctx.state.put(address_key, new_entry)
-        if old_entry and old_entry.user != new_entry.user:  # An address has one user at a time.
-            with suppress(UserErased):
-                await self._submit_for(ctx, old_entry, "unlink", {"since_ms": old_entry.since_ms})
+        with suppress(UserErased):
+            if await self._pass_on(ctx, incoming, entry, has_valid_code=True):
+                await ctx.state.put(address_key, entry)
 
     async def _redeem_code(self, ctx: Context, text: str) -> Entry | None:
         """Use up the link code in a message. Return its entry, or None if it has no valid code."""
@@ -93,16 +86,33 @@ class Router:
         is_expired = await now_ms(ctx) > entry.since_ms + 1000 * CODE_TTL_S
         return None if is_expired else entry
 
-    async def _submit_for(self, ctx: Context, entry: Entry, action: str, arguments: dict[str, Any]) -> None:
-        """Submit a task of the channel for an entry's user. Raises UserErased if the entry predates an erasure."""
-        await submit_detached(
-            ctx,
-            channel_task(self._channel, action),
-            arguments,
-            user=entry.user,
-            since_ms=entry.since_ms,
-            deadline_s=CHANNEL_DEADLINE_S,
-        )
+    async def _pass_on(self, ctx: Context, incoming: Incoming, entry: Entry, *, has_valid_code: bool) -> bool:
+        """Submit `receive` for an entry's user, and return whether it was accepted.
+
+        Raises:
+            UserErased: The entry predates an erasure.
+        """
+        try:
+            await submit_detached(
+                ctx,
+                channel_task(self._channel, "receive"),
+                {"incoming": incoming, "since_ms": entry.since_ms, "has_valid_code": has_valid_code},
+                user=entry.user,
+                since_ms=entry.since_ms,
+                deadline_s=CHANNEL_DEADLINE_S,
+            )
+        except (UserSuspended, QuotaExceeded, QueueFull) as error:
+            raise_outage_if_pool_is_full(error)
+            ctx.log.warning("refused a message: %s", error)
+            return False
+        return True
+
+
+async def submit_route(ctx: Context, channel: str, incoming: Incoming) -> None:
+    """Hand a message to the task `route`."""
+    route = channel_task(channel, "route")
+    user = directory_user(incoming.address)
+    await ctx.submit(route, {"incoming": incoming}, user=user, deadline_s=CHANNEL_DEADLINE_S, detached=True)
 
 
 @dataclass
@@ -133,7 +143,11 @@ class Receiver:
 
         link = await self._links.read(ctx)
         if link is None or link.address != incoming.address or link.since_ms != since_ms:
-            return  # The directory's entry is out of date.
+            # The directory's entry is out of date. While it is there, the address could not be linked again.
+            await self._links.release_now(ctx, incoming.address, since_ms)
+            if model.find_link_code(incoming.text):
+                await submit_route(ctx, self._provider.name, incoming)
+            return
         # In a step, because a replay could not read the ids that have been trimmed since.
         if await ctx.step("check", self._is_repeated, incoming.id):
             return
@@ -153,8 +167,12 @@ class Receiver:
     async def _act_on(self, ctx: Context, incoming: Incoming, link: Link) -> None:
         """Act on a new message from the linked address."""
         answer = model.find_answer(incoming.text)
-        if model.find_link_code(incoming.text):  # `route` did not accept it.
-            await self._say(ctx, "That code is wrong, used or expired.")
+        unlink_code = model.find_unlink_code(incoming.text)
+        if model.find_link_code(incoming.text):
+            advice = "If you want to change that, send /unlink first."
+            await self._say(ctx, f"This address is already linked to {ctx.user}, so the code was not used. {advice}")
+        elif unlink_code is not None:
+            await self._unlink(ctx, incoming, link, unlink_code)
         elif answer:
             was_open = await ctx.step("answer", self._answer_approval, link.secret, answer)
             if not was_open:
@@ -166,6 +184,26 @@ class Receiver:
             await self._reset(ctx, incoming)
         elif incoming.text.strip() or incoming.media:
             await self._start_turn(ctx, incoming)
+
+    async def _unlink(self, ctx: Context, incoming: Incoming, link: Link, code: str) -> None:
+        """End the link, or ask for a number that a forged sender cannot know, because it cannot read the replies."""
+        expected = model.answer_code(link.secret, "unlink", self._provider.answer_code_digits)
+        if not hmac.compare_digest(code, expected):
+            await self._say(ctx, f"To unlink this address from {ctx.user}, send /unlink {expected}")
+            return
+        await self._links.unlink(ctx)
+        await ctx.commit()
+        await ctx.step("confirm", self._confirm_unlinking, incoming)
+
+    async def _confirm_unlinking(self, incoming: Incoming) -> None:
+        """Tell the address directly and only once, because the thread no longer reaches it."""
+        ctx = current_context()
+        message = Outgoing(id=ctx.idempotency_key, address=incoming.address, text=UNLINKED, details=incoming.details)
+        try:
+            with unknown_errors_as_outages(self._provider):
+                await self._provider.send(message)
+        except (Outage, PermanentError) as error:
+            ctx.log.warning("the message was not delivered: %s", error)
 
     async def _awaits_answer(self) -> bool:
         """Return whether the thread has an approval that a message would withdraw."""

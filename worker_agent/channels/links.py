@@ -64,13 +64,11 @@ class Links:
         link = await self.read(ctx)
         return link.address if link else None
 
-    async def unlink(self, ctx: Context, since_ms: int = 0) -> None:
+    async def unlink(self, ctx: Context) -> None:
         """Unlink the user's address. The thread stays."""
         link = await self.read(ctx)
         if link is None:
             return
-        if since_ms and since_ms != link.since_ms:
-            return  # `route` has asked to end an earlier link, and the user has made a new one since.
         await ctx.state.delete(self._link_key)
         await ctx.state.delete(self.details_key)
         await self._release_address(ctx, link)
@@ -94,6 +92,10 @@ class Links:
             await self._release_address(ctx, old)
         secret = await ctx.uuid()
         await ctx.state.put(self._link_key, Link(address, since_ms, secret.hex))
+
+    async def release_now(self, ctx: Context, address: str, since_ms: int) -> None:
+        """Remove the directory's entry for a link that the user no longer has, and wait until it is gone."""
+        await self._directory.take(ctx, address, only=Entry(ctx.user, since_ms))
 
     async def _release_address(self, ctx: Context, link: Link) -> None:
         """Remove a link's address from the directory, unless it has been linked again."""

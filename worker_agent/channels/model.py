@@ -14,6 +14,7 @@ _LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE
 _ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 _ANSWER_WITHOUT_CODE = re.compile(r"\s*(yes|no)[.!]?\s*", re.IGNORECASE)
 _RESET = re.compile(r"\s*/new[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_UNLINK = re.compile(r"\s*/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
 """The room that a message leaves for saying how to answer it."""
 
@@ -86,6 +87,14 @@ def is_answer_without_code(text: str) -> bool:
 def is_reset(text: str) -> bool:
     """Return whether a message's first line is "/new"."""
     return bool(_RESET.match(text))
+
+
+def find_unlink_code(text: str) -> str | None:
+    """Return the number in a first line "/unlink NUMBER", "" for only "/unlink", and None for any other message."""
+    match = _UNLINK.match(text)
+    if match is None:
+        return None
+    return match[1] or ""
 
 
 def answer_code(secret: str, approval_id: str, digits: int) -> str:

@@ -108,7 +108,7 @@ def test_link_list_and_unlink_with_the_cli(world: World) -> None:
     start = f"/start {bot_line.partition('=')[2]}"
     assert "linked" in world.ask(chat, start).text
     world.text(thief, start)
-    assert world.ask(chat, start).text == "That code is wrong, used or expired."
+    assert world.ask(chat, start).text.startswith("This address is already linked to ")
     assert world.ask(chat, "hi").text == "echo: hi"
     assert world.clusterctl("list", user) == f"sms: not linked\ntelegram: {chat}\n"
     assert "use sms or telegram" in world.clusterctl("unlink", user, "fax")

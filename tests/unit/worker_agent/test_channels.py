@@ -13,7 +13,7 @@ from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_OUTAGE, Task, TaskAttemp
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent import App, Context, File
 from worker_agent.channels import Channel, Incoming, Outgoing
-from worker_agent.channels.inbound import NO_OPEN_QUESTION
+from worker_agent.channels.inbound import NO_OPEN_QUESTION, UNLINKED
 from worker_agent.channels.model import split
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.testing import AppTester
@@ -57,8 +57,8 @@ class Pigeon(Channel):
         await self.tester.advance(1)
         return [each.text for each in self.sent]
 
-    async def code(self) -> str:
-        return str((await self.tester.run("channels.pigeon.link", user="ann"))["code"])
+    async def code(self, user: str = "ann") -> str:
+        return str((await self.tester.run("channels.pigeon.link", user=user))["code"])
 
     def directory(self) -> list[Any]:
         return [each for user, state in self.tester.state.items() if user != "ann" for each in state.values()]
@@ -88,6 +88,31 @@ async def test_codes_expire_and_strangers_leave_no_state(pigeon: Pigeon) -> None
     await pigeon.tester.run("channels.pigeon.unlink", user="ann")
     await pigeon.tester.advance(1)
     assert pigeon.directory() == []
+
+
+async def test_another_users_code_does_not_move_a_linked_address(pigeon: Pigeon) -> None:
+    """Whoever gets Ann to open their link must not read her next message."""
+    (refusal,) = await pigeon.say(await pigeon.code("mallory"))
+    assert refusal.startswith("This address is already linked to ann, so the code was not used.")
+    assert await pigeon.say("private") == ["private"]
+    assert await pigeon.tester.run("channels.pigeon.address", user="mallory") is None
+
+
+async def test_an_address_can_unlink_itself_and_then_use_the_refused_code(pigeon: Pigeon) -> None:
+    """It needs a number from a reply, which a forged sender cannot read."""
+    code = await pigeon.code("bob")
+    await pigeon.say(code)
+    (question,) = await pigeon.say("/unlink")
+    assert await pigeon.say("/unlink 123456") == [question]
+    assert await pigeon.say(question.partition(", send ")[2]) == [UNLINKED]
+    assert await pigeon.say("anybody there?") == []
+    assert await pigeon.say(code) == ["This address is now linked to bob."]
+
+
+async def test_an_entry_without_a_link_does_not_keep_its_address(pigeon: Pigeon) -> None:
+    """An import can replace the user's state, and leave the directory as it was."""
+    del pigeon.tester.state["ann"]["channels/links/pigeon"]
+    assert await pigeon.say(await pigeon.code("bob")) == ["This address is now linked to bob."]
 
 
 async def test_an_answer_needs_the_channels_code(pigeon: Pigeon) -> None:

@@ -174,9 +174,10 @@ async def test_an_approval_by_text_and_a_wait_for_staff(world: World) -> None:
 
 
 async def test_an_address_belongs_to_one_user(world: World) -> None:
-    """A new link replaces both the user's old address and the address's old user."""
+    """A new link replaces the user's old address. An address gets a new user only once it is unlinked."""
     await world.link("ann", OTHER)
     assert await world.ask(CHAT, "from the old phone") == []
+    await world.run("channels.telegram.unlink")
     await world.link("bob", OTHER)
     assert await world.ask(OTHER, "hi") == [said("echo: hi")]
     assert (world.events("ann", "user"), world.events("bob", "user")) == ([], ["hi"])
