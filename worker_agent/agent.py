@@ -84,6 +84,7 @@ from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
+from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 from worker_agent.tasks.rpc.deliveries import Deliveries
 from worker_agent.tasks.rpc.intake import Intake
@@ -439,6 +440,7 @@ class WorkerAgent:
             ScheduleService(self._owners, core.send, router, callers),
             BlobService(blobs, callers.identify, partial(check_user_access, self._owners)),
             UserService(core, blobs, self._owners, self._disk, sdk, forget, has_issuer=bool(self._issuer)),
+            AppService(self._executor, node.id),
             self._guard,
             self._relays,
         )

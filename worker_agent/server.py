@@ -17,6 +17,8 @@ from grpc_reflection.v1alpha import reflection
 
 from coordinator.api.v1 import (
     access_pb2_grpc,
+    app_pb2,
+    app_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
     dispatch_pb2,
@@ -81,6 +83,7 @@ class WorkerServer:
         schedules: schedule_pb2_grpc.ScheduleServiceServicer,
         blobs: blob_pb2_grpc.BlobServiceServicer,
         users: user_pb2_grpc.UserServiceServicer,
+        app: app_pb2_grpc.AppServiceServicer,
         guard: Guard,
         relays: Relays,
     ) -> None:
@@ -106,6 +109,7 @@ class WorkerServer:
         schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
         blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
         user_pb2_grpc.add_UserServiceServicer_to_server(users, registrar)
+        app_pb2_grpc.add_AppServiceServicer_to_server(app, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -117,6 +121,7 @@ class WorkerServer:
             schedule_pb2.DESCRIPTOR,
             blob_pb2.DESCRIPTOR,
             user_pb2.DESCRIPTOR,
+            app_pb2.DESCRIPTOR,
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]

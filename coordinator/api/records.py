@@ -2428,6 +2428,58 @@ class RecoverShardResponse(Record, proto="cluster.RecoverShardResponse"):
     """True if no acknowledged write is lost."""
 
 
+ReloadStage: TypeAlias = Literal["", "waiting", "importing", "starting", "checking", "serving"]
+"""What a worker does during a reload.
+
+- `""`: Not set.
+- `"waiting"`: It waits for an earlier reload.
+- `"importing"`: It imports the app.
+- `"starting"`: It runs the startup hooks.
+- `"checking"`: It runs the health checks.
+- `"serving"`: The new version gets all new attempts. This is the last message.
+"""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class WorkerApp(Record, proto="app.WorkerApp"):
+    """The app of one worker."""
+
+    worker_id: str = ""
+    """The worker's id."""
+    app: str = ""
+    """As "module:attribute". If the worker runs no app, this and all later fields are empty."""
+    version: str = ""
+    """The version that gets new attempts; empty if none has loaded."""
+    directory: str = ""
+    """The working directory that a reload gives the app."""
+    interpreter: str = ""
+    """The Python executable of its handler processes."""
+    env_file: str = ""
+    """The worker's --env-file; empty for none."""
+    python_path: str = ""
+    """The worker's PYTHONPATH; empty for none."""
+    source_roots: Sequence[str] = field(default_factory=list)
+    """The directories and files that the version was read from."""
+    main_file: str = ""
+    """The file of the app's module."""
+    names: Sequence[str] = field(default_factory=list)
+    """The version's tasks and pipelines."""
+    outdated_attempts: int = 0
+    """The attempts that still run in the processes of earlier versions, including residents."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ReloadProgress(Record, proto="app.ReloadProgress"):
+    """A worker has reached a stage of a reload."""
+
+    stage: ReloadStage = ""
+    """The stage."""
+    app: WorkerApp = field(default_factory=WorkerApp._absent)
+    """The worker's app at this moment. It has the new version only in the last stage."""
+    failing_checks: Sequence[str] = field(default_factory=list)
+    """In the last stage: the health checks that fail, as they did with the old version."""
+
+
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class RenewCertificateResponse(Record, proto="access.RenewCertificateResponse"):
     """A new certificate for the same key."""

@@ -27,9 +27,11 @@ from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
 from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, example_commands, inspect_app
+from coordinator.dev.auto_reload import reloading_on_change
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.dashboard import running_dashboard
+from coordinator.dev.data_files import DataFiles
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.dev.machine import load_config
@@ -198,13 +200,14 @@ def _run_cluster(
         consul or contextlib.nullcontext(),
         LocalCluster(directory, existing=config) as cluster,
         contextlib.closing(Terminal(cluster)) as terminal,
+        contextlib.closing(DataFiles()) as data_files,
     ):
         for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
             cluster.process(worker_id).arguments = ("--app", app)
         os.environ["CLUSTER__WORKER__APP"] = app  # The masters need it for a pool that none of these workers serves.
         if not is_demo:
             os.environ[TERMINAL_VARIABLE] = terminal.endpoint
-            os.environ[DATA_FILES_VARIABLE] = terminal.data_files.endpoint
+            os.environ[DATA_FILES_VARIABLE] = data_files.endpoint
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.
@@ -220,7 +223,8 @@ def _run_cluster(
                     for line in demo.run(client):
                         echo(line)
                 else:
-                    terminal.run()
+                    with reloading_on_change(cluster, worker_ids, data_files=data_files, terminal=terminal):
+                        terminal.run()
         except KeyboardInterrupt:
             echo(join_lines("", "stopping"))
         finally:

@@ -47,7 +47,7 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "chat", "tasks", "status", "ui"),
+    "Everyday": ("dev", "run", "chat", "tasks", "reload", "status", "ui"),
     "Users and their data": (
         "users", "threads", "state", "blobs", "secrets", "schedules", "channels", "residents", "quota",
     ),

@@ -22,6 +22,7 @@ from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, Jo
 from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
 from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
 from coordinator.features.cron.client import AsyncCronClient, CronClient
+from coordinator.features.deployments.client import AsyncDeploymentsClient, DeploymentsClient
 from coordinator.features.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
 from coordinator.features.monitoring.client import AsyncMetricsClient, MetricsClient
 from coordinator.features.quotas.client import AsyncQuotasClient, QuotasClient
@@ -65,6 +66,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.tasks = connection.shared(AsyncTasksClient)
         self.queues = connection.shared(AsyncQueuesClient)
         self.pools = connection.shared(AsyncPoolsClient)
+        self.deployments = connection.shared(AsyncDeploymentsClient)
         self.residents = connection.shared(AsyncResidentsClient)
         self.schedules = connection.shared(AsyncSchedulesClient)
         self.secrets = connection.shared(AsyncSecretsClient)
@@ -121,6 +123,7 @@ class ClusterClient(AdminClient):
         self.tasks = TasksClient(connection)
         self.queues = QueuesClient(connection)
         self.pools = PoolsClient(connection)
+        self.deployments = DeploymentsClient(connection)
         self.residents = ResidentsClient(connection)
         self.schedules = SchedulesClient(connection)
         self.secrets = SecretsClient(connection)

@@ -143,6 +143,17 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("app",),
     ),
     Feature(
+        "deployments",
+        roles="coordinator.features.deployments.roles:ROLES",
+        commands=(
+            CliCommand(
+                "reload",
+                "coordinator.features.deployments.cli:reload",
+                "Deploy a new version of the app, without an outage.",
+            ),
+        ),
+    ),
+    Feature(
         "threads",
         commands=(
             CliCommand(

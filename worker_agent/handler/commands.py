@@ -57,6 +57,8 @@ class CodeSnapshot:
     """The file of the app's module."""
     content: str
     """Opaque to the worker, which must not parse what application code has written."""
+    framework_version: str
+    """The release of this framework that the process has imported."""
 
 
 class TakeSnapshot(Request[CodeSnapshot]):

@@ -23,6 +23,7 @@ from contextlib import suppress
 from importlib import machinery, util
 from types import CodeType, ModuleType
 
+from coordinator import __version__
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
 from worker_agent.handler.commands import CodeSnapshot
@@ -88,7 +89,13 @@ class PinnedCode:
         packed = marshal.dumps((self._import_path, self._roots, self._sealed_unix_ns, self.files))
         content = base64.b64encode(zstd.compress(packed, 1)).decode()
         main = getattr(sys.modules.get(self._module), "__file__", None) or ""
-        return CodeSnapshot(version_of(self.files, self._roots), self._roots, main, content)
+        return CodeSnapshot(
+            version=version_of(self.files, self._roots),
+            roots=self._roots,
+            main=main,
+            content=content,
+            framework_version=__version__,
+        )
 
     def is_newer(self, path: str) -> bool:
         """Return whether a module that is not pinned has been added or changed since the snapshot."""
@@ -114,7 +121,7 @@ class PinnedCode:
         if (source := self.files.get(path)) is None:
             stems = tuple(os.path.join(root, *name.split(".")) for root in self._roots)
             if path.startswith(stems) and self.is_newer(path):  # It is beyond the limits of `read_sources`.
-                raise ImportError(f"{path} has changed since this instance loaded its app; restart the worker")
+                raise ImportError(f"{path} has changed since this instance loaded its app; run `clusterctl reload`")
             return None
         code = compile(source, path, "exec", dont_inherit=True)
         # Without a modification time, tracebacks keep showing these lines.

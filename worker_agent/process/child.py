@@ -183,6 +183,8 @@ class RunProcess:
         run_id: str,
         sink: Sink,
         finder: RunFinder | None = None,
+        *,
+        directory: str | None = None,
     ) -> RunProcess:
         """Start a process in a new session. Raises OutOfResources, another OSError, or ValueError."""
         watcher, finder = _Watcher(sink), finder or RunFinder()
@@ -191,6 +193,7 @@ class RunProcess:
             "stdout": subprocess.PIPE,
             "stderr": subprocess.STDOUT,
             "env": {**environment, RUN_ID_VARIABLE: run_id},
+            "cwd": directory,
             "start_new_session": os.name == "posix",
             "creationflags": getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
         }

@@ -225,6 +225,7 @@ class InstanceStatus(_message.Message):
     RESIDENT_FREE_MB_FIELD_NUMBER: _builtins.int
     RESIDENT_ROOM_MB_FIELD_NUMBER: _builtins.int
     RESIDENT_TOTAL_MB_FIELD_NUMBER: _builtins.int
+    RELOADS_FIELD_NUMBER: _builtins.int
     slots: _builtins.int
     """Its slots in the pool."""
     is_draining: _builtins.bool
@@ -253,6 +254,8 @@ class InstanceStatus(_message.Message):
     """The same, with that of the residents that it could put to sleep."""
     resident_total_mb: _builtins.int
     """All of its memory for residents."""
+    reloads: _builtins.int
+    """How often it has reloaded its app. That can change libraries, data files or variables, and keep `app_version`."""
     def __init__(
         self,
         *,
@@ -270,10 +273,11 @@ class InstanceStatus(_message.Message):
         resident_free_mb: _builtins.int = ...,
         resident_room_mb: _builtins.int = ...,
         resident_total_mb: _builtins.int = ...,
+        reloads: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cpu_percent", b"cpu_percent", "health", b"health", "health_reason", b"health_reason", "is_dedicated", b"is_dedicated", "is_draining", b"is_draining", "is_stateless", b"is_stateless", "memory_percent", b"memory_percent", "reloads", b"reloads", "resident_free_mb", b"resident_free_mb", "resident_room_mb", b"resident_room_mb", "resident_total_mb", b"resident_total_mb", "slots", b"slots", "thinking_ms", b"thinking_ms", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

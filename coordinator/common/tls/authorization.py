@@ -76,6 +76,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
 _SERVED_BY_INSTANCES = (
+    "/coordinator.api.v1.AppService/",
     "/coordinator.api.v1.DaemonAccessService/",
     "/coordinator.api.v1.UserService/EraseUserCache",
     "/coordinator.api.v1.UserService/PurgeUserRemains",

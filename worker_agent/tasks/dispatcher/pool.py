@@ -22,7 +22,7 @@ from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts
 from worker_agent.tasks.dispatcher.deadlines import Forecast
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry, RunTiming
-from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
+from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
@@ -191,13 +191,17 @@ class Pool:
     # Instances
 
     def set_offer(self, instance: AttachedInstance, sent: PoolOffer) -> None:
-        """Store an instance's offer. If it starts serving an app version, resume tasks paused under other versions."""
+        """Store an instance's offer, and resume the paused tasks that its app may now fit."""
+        old = self.routing.offers.get(instance.id)
+        # A reload may restore a library, a data file or a variable, none of which is part of the version.
+        has_reloaded = old is not None and sent.status.reloads > old.status.reloads
         new_version = self.routing.set_offer(instance, sent)
-        if new_version:
+        if new_version or has_reloaded:
             offer = self.routing.offers[instance.id]
+            version = offer.status.app_version[:VERSION_CHARS_MAX]
             for entry, pause in self.obstacles.paused.items():
-                if pause.version != new_version and is_fit(offer, entry):
-                    entry.owner.resume(entry, new_version)
+                if (has_reloaded or pause.version != version) and is_fit(offer, entry):
+                    entry.owner.resume(entry, version)
         self.needs_fill = True
 
     def remove_offer(self, instance_id: str) -> None:

@@ -14,12 +14,13 @@ import logging
 import math
 import os
 import random
-from collections.abc import Callable
+import sys
+from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
 from psutil import virtual_memory
 
-from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
+from coordinator.api.v1 import app_pb2, catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
@@ -28,6 +29,7 @@ from coordinator.common.model import Clock
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
+from worker_agent.handler.commands import CodeSnapshot
 from worker_agent.process.cgroup_limits import read_limits, usable_cores
 from worker_agent.process.confinement.plan import NO_CONFINEMENT, Confinement, app_directory
 from worker_agent.quotas.instance import InstanceQuotas
@@ -37,14 +39,16 @@ from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
+from worker_agent.tasks.executor.candidate import WEBHOOKS
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
-from worker_agent.tasks.executor.reloading import DevReloader
+from worker_agent.tasks.executor.reload import Reloader
 from worker_agent.tasks.executor.residents import Residents
+from worker_agent.tasks.executor.source import AppSource
 from worker_agent.tasks.executor.stream import Streams
-from worker_agent.tasks.executor.supervisor import STARTING, WEBHOOKS, Supervisor
+from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
 from worker_agent.telemetry.recorded import RecordedMetrics
 
@@ -55,6 +59,7 @@ ACK_TIMEOUT_S = 1.0
 STATUS_S = 2.5
 STATUS_STEP_PERCENT = 5
 """Resource use is reported in these steps, so that an idle instance sends nothing."""
+
 
 _log = logging.getLogger(__name__)
 
@@ -73,7 +78,6 @@ class Executor:
         confinement: Confinement = NO_CONFINEMENT,
         env_file: EnvironmentFile | None = None,
     ) -> None:
-        self._env_file = env_file
         self._constraints = constraints
         self._settings = settings
         self._lease_s = config.tasks.lease_s
@@ -92,12 +96,22 @@ class Executor:
         )
         self._checks = AppChecks(self._supervisor)
         self._registration = Registration(settings, cluster, constraints=constraints, on_entry=self._adopt)
-        self._app_version = ""
+        self._source = AppSource(env_file)
+        self._code: CodeSnapshot | None = None
+        """The version that gets new attempts."""
+        self._reloads = 0
         self._serves_webhooks = False
         self._webhook_paths: list[str] = []
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
-        self._reloader = DevReloader(self._terminal, self._supervisor, self._reload) if self._terminal else None
+        self._reloader = Reloader(
+            self,
+            source=self._source,
+            supervisor=self._supervisor,
+            checks=self._checks,
+            registration=self._registration,
+            check_timeout_s=config.health.dependencies_timeout_s,
+        )
 
         # The connections to the owners.
         self._holder = Holder(
@@ -166,14 +180,14 @@ class Executor:
         await in_thread(self.sandboxes.adopt_cgroup, self._directory)
         probe = asyncio.create_task(self.sandboxes.probe())
         try:
-            app = await self._supervisor.load()
+            app = await self._supervisor.load(await in_thread(self._source.read))
         finally:
             await probe
         if self.sandboxes.gap:
             _log.warning("%s", self.sandboxes.gap)
-        self._serve(app, self._registration.request_for(app), problem=STARTING)
-        if self._reloader:
-            self._reloader.report(app)
+        request = self._registration.request_for(app)
+        self._adopt_app(app, request)
+        self._supervisor.start(self.processes_by_pool(app, request))
 
     def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to the shard workers, in the background."""
@@ -186,8 +200,8 @@ class Executor:
         instance.gateway_address = gateway_address
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
-        if self._reloader:
-            loops += [self._reloader.listen(), self._reloader.serve(self._has_attached)]
+        if self._terminal:
+            loops.append(self._reloader.keep_spares())
         self._background = [asyncio.create_task(each) for each in loops]
 
     async def drain(self, grace_s: float) -> None:
@@ -222,32 +236,54 @@ class Executor:
             task.cancel()
         await asyncio.gather(*self._attempts, return_exceptions=True)
         await self._supervisor.close()
+        if self._terminal:
+            self._terminal.disconnect()
 
     # The app's code
 
-    def _serve(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest, *, problem: str) -> None:
-        """Make an app the current one, and start its processes. `problem` is as in `Supervisor.start`."""
-        self._registration.request = request
-        self._app_version = app.code.version
-        self._webhook_paths[:] = app.webhook_paths  # The gateway has this very list.
+    @property
+    def _app_version(self) -> str:
+        return self._code.version if self._code else ""
+
+    def describe_app(self) -> app_pb2.WorkerApp:
+        """Return what this instance runs, and where it loads that from."""
+        request = self._registration.request
+        env_file = self._source.env_file
+        return app_pb2.WorkerApp(
+            worker_id=self._settings.id,
+            app=self._settings.app,
+            version=self._app_version,
+            directory=self._source.directory,
+            interpreter=sys.executable,
+            env_file=str(env_file.path) if env_file else "",
+            python_path=os.environ.get("PYTHONPATH", ""),
+            source_roots=self._code.roots if self._code else (),
+            main_file=self._code.main if self._code else "",
+            names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],
+            outdated_attempts=self._supervisor.outdated_attempts,
+        )
+
+    def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
+        """See `Reloader.reload`."""
+        return self._reloader.reload(grace_s)
+
+    def processes_by_pool(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> dict[str, int]:
+        """Return how many processes of its own each pool of an app has here, and the webhooks too."""
         processes = {name: size.processes for name, size in app.pools.items() if name in request.instance.slots}
         if self._serves_webhooks and app.webhook_paths:
             processes[WEBHOOKS] = 1
-        self._supervisor.start(processes, problem)
+        return processes
 
-    async def _reload(self) -> LoadedApp:
-        """Serve the code on the disk. Raises CoordinatorError, and then keeps the old code."""
-        process, app = await self._supervisor.prepare()
-        try:
-            request = self._registration.request_for(app)
-            await self._registration.announce_reload(request)
-        except BaseException:
-            process.retire()
-            raise
-        self._supervisor.switch(process, app.code)
-        self._serve(app, request, problem="")
+    def on_reloaded(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
+        """Offer the tasks of the version to which the supervisor has just switched."""
+        self._reloads += 1
+        self._adopt_app(app, request)
         self._offer_tasks()
-        return app
+
+    def _adopt_app(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
+        self._registration.request = request
+        self._code = app.code
+        self._webhook_paths[:] = app.webhook_paths  # The gateway has this very list.
 
     def start_webhooks(self) -> list[str]:
         """Start a process for the app's webhooks if it has any. Call it once, after `load`.
@@ -318,7 +354,7 @@ class Executor:
 
     async def _stay_registered(self) -> None:
         # Broken code must not change what callers may send. In development it may, because a reload repairs it.
-        await self._registration.register(checks=None if self._reloader else self._checks)
+        await self._registration.register(checks=None if self._terminal else self._checks)
         self._offer_tasks()
         self._streams.start()
         self._has_attached.set()
@@ -403,6 +439,7 @@ class Executor:
             thinking_ms=self.recorded.thinking_ms,
             is_dedicated=self._settings.dedicated,
             app_version=self._app_version,
+            reloads=self._reloads,
         )
         if any(task.resident_memory_mb and task.pool == pool for task in request.tasks):
             status.resident_total_mb = self._residents.total_mb

@@ -11,10 +11,13 @@ from contextlib import suppress
 from coordinator.common.model.errors import CoordinatorError
 from worker_agent.handler.commands import CheckDependencies, Ping
 from worker_agent.runtime.channel import ChannelClosed
+from worker_agent.tasks.executor.process import HandlerProcess
 from worker_agent.tasks.executor.supervisor import Supervisor
 
 TRIES = 2
 """A second crash in a row is probably caused by the app's checks themselves."""
+ANSWER_S_MAX = 10.0
+"""How long a process may take to report that its checks have timed out."""
 
 
 class AppChecks:
@@ -45,6 +48,17 @@ class AppChecks:
             self._have_passed = have_passed
             self._were_run.set()
 
+    async def run_in(self, process: HandlerProcess, timeout_s: float) -> dict[str, str]:
+        """Like `check_dependencies`, for a process that does not serve yet. The verdict is not remembered."""
+        try:
+            async with asyncio.timeout(timeout_s + ANSWER_S_MAX):
+                return await process.request(CheckDependencies(timeout_s))
+        except TimeoutError:
+            raise CoordinatorError("the app's event loop is blocked; use a plain function for blocking code") from None
+        except ChannelClosed:
+            await asyncio.wait([process.ended])
+            raise CoordinatorError(f"cannot run the health checks: {process.exit_reason}") from None
+
     async def have_passed(self) -> bool:
         """Return whether the app's checks passed last time. Wait for their first run, after the startup hooks."""
         await self._were_run.wait()
@@ -55,7 +69,7 @@ class AppChecks:
             processes = await self._supervisor.serving()
             process = processes[0]
             try:
-                return await process.call(CheckDependencies(timeout_s))
+                return await process.request(CheckDependencies(timeout_s))
             except ChannelClosed:
                 await asyncio.wait([process.ended])
         raise CoordinatorError(process.exit_reason)

@@ -5,6 +5,8 @@ Invariant: when `ended` is done, the process and all its descendants are gone, a
 A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and
 exits when its current ones end. It is killed only if it exceeds the memory limit, has been stopped by a signal, or
 cannot even receive a cancellation. monitor.py watches for most of these.
+
+A process that a reload has replaced is *outdated*. Its attempts go on undisturbed, and it exits after the last one.
 """
 
 from __future__ import annotations
@@ -50,7 +52,6 @@ from worker_agent.handler.commands import (
 from worker_agent.handler.log_pipe import LogReader
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.confinement.plan import Confinement
-from worker_agent.process.environment import without_secrets
 from worker_agent.process.temporary import create_directory
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.quotas.process_limits import limit_process
@@ -70,6 +71,7 @@ from worker_agent.runtime.requests import (
 )
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
+from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 IMPORT_TIMEOUT_S = 120.0
@@ -126,6 +128,11 @@ class RunningAttempt(Protocol):
     """The part of `ExecutorAttempt` that its process and the supervisor use."""
 
     user: str
+    task: asyncio.Task[None]
+    """Ends with the attempt."""
+
+    @property
+    def is_resident(self) -> bool: ...
 
     @property
     def is_waiting(self) -> bool: ...
@@ -171,6 +178,8 @@ class AttemptProcess(Protocol):
     """The part of `HandlerProcess` that an attempt uses. `AppTester` has one that runs handlers in its own process."""
 
     app_version: str
+    is_outdated: bool
+    task_names: frozenset[str]
     temporary: str
     exit_reason: str
     retired: asyncio.Event
@@ -192,6 +201,7 @@ class HandlerProcess:
         self,
         *,
         settings: WorkerSettings,
+        environment: AppEnvironment,
         sdk: SdkSettings,
         recorded: RecordedMetrics,
         watchdog: Watchdog,
@@ -219,13 +229,18 @@ class HandlerProcess:
         """Tells `_live` to stop the process."""
         self._background: list[asyncio.Task[Any]] = []
         self._limits = ProcessLimits()
-        self._is_started = False
+        self._requests = 0
+        """The calls of `request` in progress."""
         self._log_reader = LogReader()
         self._log_ends: dict[int, asyncio.Future[None]] = {}
         """By attempt, what is resolved when the pipe has brought the mark at the end of its log."""
         self._output = _OutputTail()
         self.attempts: dict[int, RunningAttempt] = {}
         """By the number that names them in this process's messages and log."""
+        self.environment = environment
+        self.is_started = False
+        """Whether its startup hooks have run."""
+        self.is_outdated = False
         self.retired = asyncio.Event()
         self.has_worked = False
         """Whether it has been given any attempt or webhook."""
@@ -235,6 +250,7 @@ class HandlerProcess:
         self.exit_reason = ""
         self.app_version = ""
         """Empty until it has imported the app."""
+        self.task_names = frozenset[str]()
         self.ended = asyncio.create_task(self._live())
 
     # Starting
@@ -256,19 +272,19 @@ class HandlerProcess:
         finally:
             timer.cancel()
         self.app_version = code.version
+        definitions = catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(encoded))
+        self.task_names = frozenset(task.name for task in definitions.tasks)
         return LoadedApp(
             code=code,
-            definitions=catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(encoded)),
+            definitions=definitions,
             pools={name: PoolSize(slots, processes) for name, (slots, processes) in pools.items()},
             webhook_paths=paths,
         )
 
     async def start(self, *, loads_models: bool) -> None:
-        """Run the loaded app's startup hooks, unless that is done. Raises ConfigError."""
-        if self._is_started:
-            return
+        """Run the loaded app's startup hooks. Raises ConfigError."""
         await self._set_up(Start(loads_models))
-        self._is_started = True
+        self.is_started = True
         self.activity.note()
         self._background.append(asyncio.create_task(self._monitor()))
         self._background.append(asyncio.create_task(self._poll_metrics()))
@@ -290,6 +306,15 @@ class HandlerProcess:
         if self._channel is None:
             raise ChannelClosed
         return self._channel.call(command)
+
+    async def request(self, command: Request[R]) -> R:
+        """Like `call`, for a command that runs the app's code. An orderly exit waits until it returns."""
+        self._requests += 1
+        try:
+            return await self.call(command)
+        finally:
+            self._requests -= 1
+            self._exit_if_finished()
 
     @property
     def is_disconnected(self) -> bool:
@@ -327,8 +352,7 @@ class HandlerProcess:
                     attempt.note_start(handled.started_s, is_running=False)
             del self.attempts[number]
             del self._log_ends[number]
-            if not self.attempts and self.retired.is_set():
-                self._ending.set()
+            self._exit_if_finished()
 
     async def handle_timeout(self, attempt: RunningAttempt) -> tuple[float, str]:
         """Return the result of `Replay.handle_timeout` for an attempt, or (0, "") if the process does not answer."""
@@ -427,8 +451,20 @@ class HandlerProcess:
             self._on_change()
             for attempt in self.attempts.values():
                 attempt.leave()
-        if not self.attempts:
+        self._exit_if_finished()
+
+    def outdate(self) -> None:
+        """Exit gracefully after the last attempt. Unlike `retire`, this lets the attempts run to their end."""
+        self.is_outdated = True
+        self._exit_if_finished()
+
+    def _exit_if_finished(self) -> None:
+        if self.attempts or self._requests:
+            return
+        if self.retired.is_set():
             self._ending.set()
+        elif self.is_outdated:
+            self.retire()
 
     def kill(self, reason: str) -> None:
         """End the process without running its shutdown hooks."""
@@ -468,13 +504,14 @@ class HandlerProcess:
         if self._is_spare:
             command.append(SPARE_ARGUMENT)
         environment = {
-            **without_secrets(),
+            **self.environment.variables,
             **dict(self._confinement.variables),
             **dict.fromkeys(TEMPORARY_VARIABLES, self.temporary),
             ENDPOINT_VARIABLE: f"{port}:{self._token}",
             "PYTHONHASHSEED": str(self._sdk.hash_seed),  # A replay must iterate over a set in the same order.
         }
-        child = await RunProcess.start(self._confinement.wrap(command), environment, run_id, self)
+        confined = self._confinement.wrap(command)
+        child = await RunProcess.start(confined, environment, run_id, self, directory=self.environment.directory)
         _prefer_to_kill(child.process_id)
         return child
 
@@ -497,7 +534,7 @@ class HandlerProcess:
 
     async def _stop(self, child: RunProcess, exited: asyncio.Task[int]) -> None:
         is_graceful = not self.exit_reason  # Only `kill` has set it so far.
-        if is_graceful and self._is_started:
+        if is_graceful and self.is_started:
             with contextlib.suppress(ChannelClosed, TimeoutError):
                 async with asyncio.timeout(self._settings.stop_grace_s):
                     await self._collect_metrics()
@@ -508,7 +545,7 @@ class HandlerProcess:
         status = await child.stop(0)
         await asyncio.wait([exited, *self._background])
         self.exit_reason = self.exit_reason or f"the handler process died: {describe_exit(status)}"
-        if status and self._is_started:
+        if status and self.is_started:
             _log.warning("%s", self.exit_reason)
 
     # Measurements

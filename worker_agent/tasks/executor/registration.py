@@ -53,6 +53,8 @@ class Registration:
         self._sent = RegisterAppRequest()
         """The part of `request` that was last sent. A constrained instance may define only its own pools' tasks."""
         self._sending = asyncio.Lock()
+        self._may_have_candidate = False
+        """Whether the catalog may have the definitions of a reload that then failed or was cancelled."""
 
     def request_for(self, app: LoadedApp) -> RegisterAppRequest:
         """Return the registration of an app, with slots for the pools that this instance serves. Raises ConfigError."""
@@ -92,13 +94,15 @@ class Registration:
 
     async def _send(self, checks: AppChecks | None) -> None:
         catalog = await self._catalog.get()
+        is_trusted = True
+        if checks and changed_pools(self.request, self._constraints, catalog):
+            is_trusted = await checks.have_passed()  # Without the lock, because it may take a reload to get there.
         async with self._sending:
             self._sent = own_part(self.request, self._constraints, catalog.tasks)
-            if checks:
-                pools = changed_pools(self.request, self._constraints, catalog)
-                if pools:
-                    self._sent.unless_healthy_pools[:] = [] if await checks.have_passed() else pools
+            if not is_trusted:
+                self._sent.unless_healthy_pools[:] = changed_pools(self.request, self._constraints, catalog)
             await self._cluster.internal.register_app(self._sent)
+            self._may_have_candidate = False
 
     async def announce_reload(self, request: RegisterAppRequest) -> None:
         """Register new code. Assign it to `request` before the next `await`. Raises CoordinatorError."""
@@ -106,21 +110,24 @@ class Registration:
             return
         part = own_part(request, self._constraints, self._catalog.current.tasks)
         async with self._sending:
+            self._may_have_candidate = True
             await self._cluster.internal.register_app(part)
-            self._sent = part
             # This worker's owners check arguments against its catalog, so fetch it before the switch. Keep the lock
             # meanwhile, because the new catalog wakes `follow_catalog`, which would register the old code.
             catalog = await self._catalog.get(lambda _: False)
-        if not all(pool in catalog.pools for pool in request.instance.slots):
-            raise CoordinatorError("cannot fetch the catalog from the masters")
+            if not all(pool in catalog.pools for pool in request.instance.slots):
+                raise CoordinatorError("cannot fetch the catalog from the masters")
+            self._sent = part
+            self._may_have_candidate = False
 
     async def follow_catalog(self) -> None:
         """Pass on changes of this instance's entry, and register again whatever the catalog has lost."""
         while True:
-            catalog = self._catalog.current
+            async with self._sending:  # Wait for the outcome of a reload that is registering.
+                catalog = self._catalog.current
             entry = catalog.instances.get(self._settings.id)
             # It has no entry if the masters removed this worker while it was away.
-            if entry is None or self._has_new_pipeline():
+            if entry is None or self._may_have_candidate or self._has_new_pipeline():
                 await self.register()
             else:
                 self._on_entry(entry)

@@ -32,6 +32,8 @@ class MemoryReservation:
 
     memory_mb: int
     ask_to_sleep: Callable[[], None]
+    ask_to_leave: Callable[[], None] = lambda: None
+    """Unlike `ask_to_sleep`, this cannot be refused."""
     idle_s: Callable[[], float] = lambda: 0
     """Returns for how long its program has used almost no CPU time."""
     state: str = "queued"

@@ -4,9 +4,8 @@ Attempts normally share a process, so a crash ends all of them and does not show
 tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt. A
 task whose arguments or stored values are too large to decode in a shared process runs alone too.
 
-Invariant: all processes that take attempts run the same code, which is what the first one found (pinning.py). Only
-`clusterctl dev` changes it: `prepare` starts a process with the files as they are now, and `switch` retires all others
-once that has worked.
+Invariant: all processes that take attempts run the same code, which is what the first one found (pinning.py), in the
+same environment. Only a reload changes that: it starts a `Candidate`, and `switch` then outdates all other processes.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from functools import partial
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
@@ -23,14 +21,13 @@ from worker_agent.handler.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUs
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.runtime.resources import SdkSettings
+from worker_agent.tasks.executor.candidate import SHARED, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
+from worker_agent.tasks.executor.outdated import OutdatedProcesses
 from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, ProcessLimits
+from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
 
-SHARED = ""
-"""The process group of the pools that have no processes of their own."""
-WEBHOOKS = "/webhooks"
-"""The process group that serves webhooks and runs no tasks. No pool can have this name."""
 STARTING = "the app is starting"
 REMOVED = "a reload has removed the pool"
 FORGET_TIMEOUT_S = 8.0
@@ -62,46 +59,40 @@ class Supervisor:
         self._changed = asyncio.Event()
         self._limits = ProcessLimits()
         self._code: CodeSnapshot | None = None
+        self._environment: AppEnvironment | None = None
         self._processes: set[HandlerProcess] = set()
         """Every process that has not ended, whatever its role."""
         self._groups: dict[str, list[HandlerProcess]] = {}
         """The started processes of each pool that has its own, and of SHARED and WEBHOOKS."""
         self._problems: dict[str, str] = {}
-        """The groups in which no process has started yet, or the last start has failed. See `start`."""
+        """The groups in which no process has started yet, or the last start has failed."""
         self._keepers: list[asyncio.Task[None]] = []
         """One for each process that the groups should have."""
         self._first: HandlerProcess | None = None
         """A process that has imported the current code, and belongs to no group yet."""
         self._spares: list[HandlerProcess] = []
         """Processes that have imported only libraries, to make the next reload fast."""
-        self._candidate: HandlerProcess | None = None
-        """The process that `prepare` is starting."""
-        # An attempt is already waiting for such a process, so it loads a model's client only if it calls one.
-        self._isolated = IsolatedProcesses(partial(self._start_process, loads_models=False))
+        self._isolated = IsolatedProcesses(self._start_isolated)
+        self._outdated = OutdatedProcesses()
         self._background: list[asyncio.Task[None]] = []
 
     # Starting and stopping
 
-    async def load(self) -> LoadedApp:
+    async def load(self, environment: AppEnvironment) -> LoadedApp:
         """Import the app in the first process. See `HandlerProcess.load`."""
         self._watchdog.start()
         self._background.append(asyncio.create_task(self._isolated.keep_trimming()))
-        self._first = self._spawn()
+        self._environment = environment
+        self._first = self._spawn(environment)
         app = await self._first.load(None)
         self._code = app.code
         return app
 
-    def start(self, processes_by_pool: Mapping[str, int], problem: str = STARTING) -> None:
-        """Start these pools' processes in the background. Meanwhile `pick` raises `problem`, or waits if it is ""."""
-        sizes = {}
-        for pool, count in processes_by_pool.items():
-            if count:
-                sizes[pool] = count
-            else:
-                sizes[SHARED] = 1
-        for group, size in sizes.items():
+    def start(self, processes_by_pool: Mapping[str, int]) -> None:
+        """Start these pools' processes in the background. Meanwhile `pick` raises STARTING."""
+        for group, size in group_sizes(processes_by_pool).items():
             self._groups[group] = []
-            self._problems[group] = problem
+            self._problems[group] = STARTING
             self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
 
     async def close(self) -> None:
@@ -110,6 +101,7 @@ class Supervisor:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._outdated.close()
         for process in self._processes:
             process.retire()
         await asyncio.gather(*(process.ended for process in self._processes))
@@ -136,6 +128,10 @@ class Supervisor:
                 raise ConfigError([self.problem])
             await self._changed.wait()
         return [process for group in self._groups for process in self._usable(group)]
+
+    def any_serving(self) -> HandlerProcess | None:
+        """Return one of the processes that take attempts now, if there is any."""
+        return next((process for group in self._groups for process in self._usable(group)), None)
 
     async def pick(self, pool: str) -> HandlerProcess:
         """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
@@ -165,8 +161,7 @@ class Supervisor:
 
     async def forget(self, user: str) -> None:
         """Make every process forget an erased user. Raises TimedOut."""
-        started = set(self._isolated.processes).union(*self._groups.values())
-        calls = [process.call(ForgetUser(user)) for process in started & self._processes]
+        calls = [process.call(ForgetUser(user)) for process in self._processes if process.is_started]
         try:
             async with asyncio.timeout(FORGET_TIMEOUT_S):
                 await asyncio.gather(*calls, return_exceptions=True)  # A process that has ended has forgotten.
@@ -187,71 +182,89 @@ class Supervisor:
 
     # Reloading
 
+    @property
+    def outdated_attempts(self) -> int:
+        """The number of attempts that run on earlier versions."""
+        return sum(len(process.attempts) for process in self._processes if process.is_outdated)
+
     def warm_up(self) -> None:
         """Start the processes for the next reload: one for tasks, and one for webhooks if there are any."""
+        assert self._environment is not None
         self._spares = [spare for spare in self._spares if not spare.retired.is_set()]
         wanted = 2 if WEBHOOKS in self._groups else 1
         while len(self._spares) < wanted:
-            self._spares.append(self._spawn(is_spare=True))
+            self._spares.append(self._spawn(self._environment, is_spare=True))
 
-    async def prepare(self) -> tuple[HandlerProcess, LoadedApp]:
-        """Start a process with the code on the disk. Pass it to `switch`, or retire it. Raises ConfigError."""
-        process = self._spare_or_new()
-        self._candidate = process
-        try:
-            app = await process.load(None)
-            process.confine(self._limits)
-            await process.start(loads_models=True)
-        except BaseException as error:
-            process.retire()
-            if str(error) != SPARE_OUTDATED:
-                raise
-            # The app needs other libraries than the spares have imported, so try again in a new process.
-            for spare in self._spares:
-                spare.retire()
-            return await self.prepare()
-        finally:
-            self._candidate = None
-        return process, app
+    def candidate(self, environment: AppEnvironment) -> Candidate:
+        """Return a new version that has yet to be loaded."""
+        return Candidate(environment, self._load_for_candidate)
 
-    def abandon(self) -> None:
-        """Make a running `prepare` fail, because its import may never end."""
-        if self._candidate:
-            self._candidate.kill("the files changed again")
-
-    def switch(self, process: HandlerProcess, code: CodeSnapshot) -> None:
-        """Switch new attempts to this code; running steps finish on the old. Call `start` before any `await`."""
+    def switch(self, candidate: Candidate, grace_s: float) -> None:
+        """Give all new attempts to a started candidate. Running ones may keep their processes for `grace_s`."""
         for keeper in self._keepers:
             keeper.cancel()
         self._keepers = []
-        self._groups = {}
+        self._code = candidate.code
+        self._environment = candidate.environment
+        self._groups = candidate.take_groups()
         self._problems = {}
-        self._first = process
-        self._code = code
-        for old in self._processes - {process, *self._spares}:
-            old.retire()
+        self._first = None
+        kept = set(self._spares)
+        for group, processes in self._groups.items():
+            kept.update(processes)
+            self._keepers += [asyncio.create_task(self._keep_running(group, process)) for process in processes]
+        replaced = [process for process in self._processes - kept if not process.is_outdated]
+        self._outdated.add(replaced, grace_s)
+        self._changed.set()
+        self._changed.clear()
 
-    def _spare_or_new(self) -> HandlerProcess:
+    async def _load_for_candidate(
+        self, environment: AppEnvironment, code: CodeSnapshot | None
+    ) -> tuple[HandlerProcess, LoadedApp]:
+        """Import the app in a spare process if one fits, or else in a new one. Raises ConfigError."""
+        while True:
+            process = self._take_spare(environment) or self._spawn(environment)
+            try:
+                app = await process.load(code)
+            except BaseException as error:
+                process.retire()
+                if str(error) == SPARE_OUTDATED:  # It has imported other libraries than the app needs.
+                    continue
+                raise
+            process.confine(self._limits)
+            return process, app
+
+    def _take_spare(self, environment: AppEnvironment) -> HandlerProcess | None:
         while self._spares:
             spare = self._spares.pop(0)
-            if not spare.retired.is_set():
+            if spare.environment == environment and not spare.retired.is_set():
                 return spare
-        return self._spawn()
+            spare.retire()
+        return None
 
     # Keeping processes running
 
-    async def _keep_running(self, group: str) -> None:
-        """Keep one process in a group, and replace it whenever it retires."""
+    async def _keep_running(self, group: str, process: HandlerProcess | None = None) -> None:
+        """Keep one process in a group, and replace it whenever it retires. `process` is in the group already."""
         backoff = Backoff(0.5, 30.0)
+        while True:
+            if process is None:
+                process = await self._add_process(group, backoff)
+            await process.retired.wait()
+            self._groups[group].remove(process)
+            if process.has_worked:
+                backoff.reset()
+            else:  # No task caused this exit, so the next process may well exit too.
+                await asyncio.sleep(backoff.next_s())
+            process = None
+
+    async def _add_process(self, group: str, backoff: Backoff) -> HandlerProcess:
+        """Start a process for a group, however many tries that takes."""
         while True:
             while not self._first and self._count_retired() > RETIRED_MAX:
                 await self._changed.wait()
-            # Use a spare only just after a reload. A later spare has preloaded libraries for the next version.
-            was_just_reloaded = self._problems.get(group) == ""
             try:
-                process = await self._start_process(
-                    loads_models=group != WEBHOOKS, may_use_spare=group == WEBHOOKS and was_just_reloaded
-                )
+                process = await self._start_process(loads_models=group != WEBHOOKS)
             except ConfigError as error:
                 _log.error("%s", error)
                 self._problems[group] = str(error)
@@ -261,26 +274,34 @@ class Supervisor:
             self._problems.pop(group, None)
             self._groups[group].append(process)
             self._notify()
-            await process.retired.wait()
-            self._groups[group].remove(process)
-            if process.has_worked:
-                backoff.reset()
-            else:  # No task caused this exit, so the next process may well exit too.
-                await asyncio.sleep(backoff.next_s())
+            return process
 
-    async def _start_process(self, *, loads_models: bool, may_use_spare: bool = False) -> HandlerProcess:
+    async def _start_isolated(self) -> HandlerProcess:
+        """Return a started process of the current version, for one attempt. Raises ConfigError."""
+        while True:
+            code = self._code
+            try:
+                # The attempt is already waiting, so the process loads a model's client only if it calls one.
+                process = await self._start_process(loads_models=False)
+            except ConfigError:
+                if code is self._code:
+                    raise
+            else:
+                if code is self._code:
+                    return process
+            # A reload has stopped the process meanwhile.
+
+    async def _start_process(self, *, loads_models: bool) -> HandlerProcess:
         """Return a started process. Raises ConfigError for any failure, and leaves no process behind."""
-        code = self._code
+        assert self._environment is not None
         process = self._first
         self._first = None
         try:
             if process is None:
-                process = self._spare_or_new() if may_use_spare else self._spawn()
-                await process.load(code)
+                process = self._spawn(self._environment)
+                await process.load(self._code)
             process.confine(self._limits)
             await process.start(loads_models=loads_models)
-            if code is not self._code:
-                raise ConfigError(["the app was reloaded while a process was starting"])
         except BaseException as error:
             if process is not None:
                 process.retire()
@@ -289,9 +310,10 @@ class Supervisor:
             raise
         return process
 
-    def _spawn(self, *, is_spare: bool = False) -> HandlerProcess:
+    def _spawn(self, environment: AppEnvironment, *, is_spare: bool = False) -> HandlerProcess:
         process = HandlerProcess(
             settings=self._settings,
+            environment=environment,
             sdk=self._sdk,
             recorded=self._recorded,
             watchdog=self._watchdog,
@@ -304,8 +326,9 @@ class Supervisor:
         return process
 
     def _count_retired(self) -> int:
-        """Count the retired processes that are still finishing attempts."""
-        return sum(1 for process in self._processes if process.retired.is_set() and process.attempts)
+        """Count this version's retired processes that are still finishing attempts."""
+        current = [process for process in self._processes if not process.is_outdated]
+        return sum(1 for process in current if process.retired.is_set() and process.attempts)
 
     def _notify(self) -> None:
         self._changed.set()

@@ -8,8 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable
-from contextlib import closing, suppress
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 
@@ -20,7 +18,7 @@ _LOGGERS = (_PROCESS_LOGGER, "worker_agent.tasks.executor.supervisor", "worker_a
 
 
 class Terminal(logging.Handler):
-    """Sends the app's output and the worker's messages about the app, and receives requests to reload."""
+    """Sends the app's output and the worker's messages about the app."""
 
     def __init__(self, endpoint: str, worker_id: str) -> None:
         super().__init__()
@@ -28,26 +26,21 @@ class Terminal(logging.Handler):
         self._worker_id = worker_id
         self._writer: asyncio.StreamWriter | None = None
         self._is_dropping = False
-        self.request = 0
-        """The number of the latest request to reload."""
 
     async def connect(self) -> None:
         """Open the connection. Raises OSError."""
-        self._reader, self._writer = await asyncio.open_connection("127.0.0.1", int(self._port))
+        _reader, self._writer = await asyncio.open_connection("127.0.0.1", int(self._port))
         self._writer.write(f"{self._token}\n".encode())
         logging.getLogger(_PROCESS_LOGGER).setLevel(logging.INFO)  # It has the output outside tasks.
         for name in _LOGGERS:
             logging.getLogger(name).addHandler(self)
 
-    async def listen(self, on_request: Callable[[], None]) -> None:
-        """Call `on_request` for each request to reload, until the connection ends."""
-        assert self._writer is not None
-        with closing(self._writer), suppress(OSError):
-            async for line in self._reader:
-                self.request = int(line)
-                on_request()
+    def disconnect(self) -> None:
+        """Close the connection."""
+        if self._writer:
+            self._writer.close()
 
-    def send(self, **message: object) -> None:
+    def _send(self, **message: object) -> None:
         """Send a message, unless the terminal has gone."""
         if self._writer and not self._writer.is_closing():
             self._writer.write(json.dumps(message).encode() + b"\n")
@@ -63,6 +56,6 @@ class Terminal(logging.Handler):
         was_dropping = self._is_dropping
         self._is_dropping = not self._writer or self._writer.transport.get_write_buffer_size() > UNSENT_BYTES_MAX
         if not self._is_dropping:
-            self.send(source=source, text=text)
+            self._send(source=source, text=text)
         elif not was_dropping:
-            self.send(source=self._worker_id, text="output is dropped, because the terminal is too slow")
+            self._send(source=self._worker_id, text="output is dropped, because the terminal is too slow")

@@ -158,7 +158,8 @@ class WebhookRoutes:
     async def _call(self, command: Request[R]) -> R:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                return await (await self._pick_process()).call(command)
+                process = await self._pick_process()
+                return await process.request(command)
         except (ChannelClosed, ConfigError):
             raise Unreachable("the app's webhook process is not running; try again") from None
         except TimeoutError:

@@ -31,6 +31,7 @@ class LocalProcess:
     """An `AttemptProcess`, and the `Processes` that always pick it. `connect` returns the transport of an attempt."""
 
     app_version = ""
+    is_outdated = False
     exit_reason = ""
     is_disconnected = False
 
@@ -46,6 +47,7 @@ class LocalProcess:
         """What a handler raises is put into `errors`, by its task's id."""
         self.temporary = tempfile.gettempdir()
         self.retired = asyncio.Event()
+        self.task_names = frozenset(app.handlers)
         self._app = app
         self._runner = runner
         self._connect = connect

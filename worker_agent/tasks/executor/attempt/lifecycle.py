@@ -133,6 +133,11 @@ class ExecutorAttempt:
         """Whether the attempt holds no slot."""
         return self._waits.is_waiting
 
+    @property
+    def is_resident(self) -> bool:
+        """Whether the attempt runs a resident program."""
+        return self.resident is not None
+
     def serve_at_once(self, request: RuntimeRequest) -> asyncio.Future[Any] | None:
         """Start to serve a request that needs no asyncio task, or return None."""
         return self._server.serve_at_once(request)
@@ -206,11 +211,18 @@ class ExecutorAttempt:
         if awaited:
             awaited.expected.add(self.task)
             self.task.add_done_callback(awaited.expected.discard)
-            if awaited.process and not awaited.process.retired.is_set():
-                return awaited.process
+            process = awaited.process
+            if process and not process.retired.is_set():
+                if not process.is_outdated or self._may_run_on_old_code(process):
+                    return process
+                awaited.ask_to_leave()  # The turn then waits until the resident has started on the new version.
         if assignment.isolate:
             return await self._services.supervisor.pick_isolated(self.user)
         return await self._services.supervisor.pick(assignment.pool)
+
+    def _may_run_on_old_code(self, process: AttemptProcess) -> bool:
+        """Return False if the task is new in this version, or is paused and so needs other code."""
+        return self._assignment.name in process.task_names and not self._assignment.pauses
 
     async def _call_handler(self, process: AttemptProcess) -> Ending:
         state = self._state

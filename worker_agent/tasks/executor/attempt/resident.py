@@ -53,6 +53,7 @@ class ResidentAttempt:
         self._reservation = MemoryReservation(
             memory_mb=state.assignment.resident_memory_mb,
             ask_to_sleep=partial(waits.waiter.signal, EVICT),
+            ask_to_leave=self.ask_to_leave,
             idle_s=lambda: state.sandbox.idle_s if state.sandbox else 0,
         )
         state.reservation = self._reservation

@@ -22,6 +22,7 @@ async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyP
     process = Mock(load=AsyncMock(side_effect=KeyError("odd")), attempts={})
     monkeypatch.setattr(supervisor, "HandlerProcess", Mock(return_value=process))
     owner = make_supervisor()
+    owner._environment = Mock()
     owner.start({"default": 0})
     await owner._changed.wait()
     with pytest.raises(ConfigError, match="KeyError: 'odd'"):
@@ -42,7 +43,7 @@ async def test_a_replacement_already_has_the_limits_of_the_instance(monkeypatch:
     monkeypatch.setattr(supervisor, "HandlerProcess", spawn)
     monkeypatch.setattr(supervisor, "Watchdog", lambda **_: Mock(stop=AsyncMock()))
     owner = make_supervisor()
-    await owner.load()
+    await owner.load(Mock())
     owner.start({"default": 0})
     owner.confine(ProcessLimits(1, 2))
     await asyncio.sleep(1)

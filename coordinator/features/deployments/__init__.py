@@ -1,0 +1,1 @@
+"""Deployments: replace the app of running workers with a new version."""

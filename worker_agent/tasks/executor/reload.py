@@ -1,0 +1,129 @@
+"""Replace the app with the version on the disk, for `clusterctl reload` and `clusterctl dev`.
+
+    import -> startup hooks -> health checks -> catalog -> switch      outdated.py then drains the old processes
+
+Invariants:
+
+1. Until the switch, the old version gets every attempt. An error or a cancellation only discards the new processes.
+2. The switch has no `await`, and every pool already has its new processes. So no pool is ever without one.
+3. One reload runs at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Protocol
+
+from coordinator.api.v1 import app_pb2
+from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
+from coordinator.common.model.errors import ConfigError, CoordinatorError, RefusalReason, Refused
+from coordinator.common.runtime.threads import in_thread
+from worker_agent.tasks.executor.health import AppChecks
+from worker_agent.tasks.executor.process import LoadedApp
+from worker_agent.tasks.executor.registration import Registration
+from worker_agent.tasks.executor.source import AppSource
+from worker_agent.tasks.executor.supervisor import Candidate, Supervisor
+
+WARM_UP_DELAY_S = 1.0
+"""Keeps the next spare process from competing with the first call after a reload."""
+
+_log = logging.getLogger(__name__)
+
+
+class Instance(Protocol):
+    """The part of `Executor` that a reload uses."""
+
+    def describe_app(self) -> app_pb2.WorkerApp: ...
+
+    def processes_by_pool(self, app: LoadedApp, request: RegisterAppRequest) -> Mapping[str, int]: ...
+
+    def on_reloaded(self, app: LoadedApp, request: RegisterAppRequest) -> None: ...
+
+
+class Reloader:
+    """Runs the reloads of one instance."""
+
+    def __init__(
+        self,
+        instance: Instance,
+        *,
+        source: AppSource,
+        supervisor: Supervisor,
+        checks: AppChecks,
+        registration: Registration,
+        check_timeout_s: float,
+    ) -> None:
+        self._instance = instance
+        self._source = source
+        self._supervisor = supervisor
+        self._checks = checks
+        self._registration = registration
+        self._check_timeout_s = check_timeout_s
+        self._reloading = asyncio.Lock()
+        self._has_begun = asyncio.Event()
+
+    async def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
+        """Yield each stage as it begins. Raises Refused, and then keeps the old version."""
+        if self._reloading.locked():
+            yield self._progress(app_pb2.RELOAD_STAGE_WAITING)
+        async with self._reloading:
+            self._has_begun.set()
+            try:
+                yield self._progress(app_pb2.RELOAD_STAGE_IMPORTING)
+                environment = await in_thread(self._source.read)
+                with self._supervisor.candidate(environment) as candidate:
+                    app = await candidate.load()
+                    request = self._registration.request_for(app)
+
+                    yield self._progress(app_pb2.RELOAD_STAGE_STARTING)
+                    await candidate.start(self._instance.processes_by_pool(app, request))
+
+                    yield self._progress(app_pb2.RELOAD_STAGE_CHECKING)
+                    failing_checks = await self._check(candidate)
+
+                    await self._registration.announce_reload(request)
+                    self._supervisor.switch(candidate, grace_s)
+                    self._instance.on_reloaded(app, request)
+            except CoordinatorError as error:
+                _log.warning("reload failed: %s", error)
+                raise Refused(RefusalReason.PRECONDITION, str(error)) from None
+        _log.info("reloaded the app: version %s", app.code.version)
+        yield self._progress(app_pb2.RELOAD_STAGE_SERVING, failing_checks)
+
+    async def keep_spares(self) -> None:
+        """Keep processes ready that have imported the app's libraries, for a developer who waits for each reload."""
+        while True:
+            self._has_begun.clear()
+            await asyncio.sleep(WARM_UP_DELAY_S)
+            if not self._reloading.locked() and not self._has_begun.is_set():
+                self._supervisor.warm_up()
+                await self._has_begun.wait()
+
+    async def _check(self, candidate: Candidate) -> list[str]:
+        """Return the names of the failing health checks. Raises ConfigError unless the old version fails them too.
+
+        A check that both fail is probably a provider's outage, during which a fix must still be deployable.
+        """
+        errors = await self._checks.run_in(candidate.first_process, self._check_timeout_s)
+        failing = sorted(name for name, error in errors.items() if error)
+        if not failing:
+            return []
+        old_process = self._supervisor.any_serving()
+        if old_process is None:  # The old version does not even run, so the new one is no worse.
+            return failing
+        try:
+            old_errors = await self._checks.run_in(old_process, self._check_timeout_s)
+        except CoordinatorError:
+            return failing
+        broken = [name for name in failing if not old_errors.get(name)]
+        if broken:
+            # Name only the exception's type. Client libraries put URLs with keys into their messages.
+            raise ConfigError([f"health check {name} failed: {errors[name].partition(':')[0]}" for name in broken])
+        return failing
+
+    def _progress(
+        self, stage: app_pb2.ReloadStage.ValueType, failing_checks: Sequence[str] = ()
+    ) -> app_pb2.ReloadProgress:
+        return app_pb2.ReloadProgress(stage=stage, app=self._instance.describe_app(), failing_checks=failing_checks)
