@@ -1,0 +1,319 @@
+"""`clusterctl reload` on one machine, whose worker runs in a link to the current release."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+
+from coordinator.client import ClusterClient, TaskHandle
+from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import CoordinatorError, InvalidArguments
+from tests.support import apps
+from tests.support.app_cluster import wait_for_instances
+from tests.support.cluster import Cluster, unique_name
+from tests.support.forking import run_clusterctl
+from tests.support.gateway import gateway_address
+from tests.support.waiting import WAIT_S, wait_until
+
+SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
+TWO = SOURCE.replace('"one"', '"two"')
+HANGING_HOOK = "\n@app.on_startup\nasync def hang():\n    await until_exists({gate!r})\n"
+
+
+class Site:
+    """The files of a deployment, and the cluster that runs them."""
+
+    cluster: Cluster
+    client: ClusterClient
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.current = directory / "current"
+        self.libraries = directory / "site-packages"
+        self.env_file = directory / "app.env"
+        self.outage_file = directory / "outage"
+        self.is_original = True
+        self._release_numbers = itertools.count()
+        self.libraries.mkdir()
+
+    def write(self, source: str = SOURCE, *, price: int = 1, variables: str = "GREETING=hello") -> None:
+        """Put a release into a new directory, and point the link at it."""
+        self.is_original = False
+        release = self.directory / "releases" / str(next(self._release_numbers))
+        release.mkdir(parents=True)
+        (release / "shop.py").write_text(source)
+        (self.directory / "next").symlink_to(release)
+        (self.directory / "next").replace(self.current)
+        (self.libraries / "pricing.py").write_text(f"PRICE = {price}")
+        self.env_file.write_text(f"OUTAGE_FILE={self.outage_file}\n{variables}\n")
+
+    def reload(self, *arguments: str) -> tuple[int, str]:
+        done = run_clusterctl("--config", self.cluster.config_path, "reload", *arguments, merges_output=True)
+        return done.returncode, done.stdout
+
+    def deploy(self, source: str, *arguments: str) -> str:
+        self.write(source)
+        status, said = self.reload(*arguments)
+        assert status == 0, said
+        return said
+
+    def call(self, name: str, user: str = "", **arguments: object) -> object:
+        return self.client.tasks.submit(name, arguments, user=user).result(WAIT_S)
+
+    def new_gate(self) -> Path:
+        return self.directory / unique_name("gate")
+
+    def start_slow(self, gate: Path, **arguments: object) -> TaskHandle[object]:
+        """Return a task that is in its first step, until the gate exists."""
+        task = self.client.tasks.submit("slow", {"gate": str(gate), **arguments})
+        with closing(task.stream(WAIT_S)) as output:
+            next(output)
+        return task
+
+    @property
+    def worker(self) -> psutil.Process:
+        return psutil.Process(self.cluster.process("w1").process_id)
+
+    def wait_for_old_processes_to_end(self) -> None:
+        def count_handlers() -> int:
+            try:
+                return sum("worker_agent.handler.main" in child.cmdline() for child in self.worker.children())
+            except psutil.Error:
+                return 0
+
+        wait_until(lambda: count_handlers() == 2, "only the processes for tasks and for webhooks remain")
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            placement=replace(config.placement, shards=4, replicas=1),
+            tasks=replace(config.tasks, backoff_s=0.05),
+            worker=replace(config.worker, app="shop:app"),
+            workers=tuple(replace(worker, app="shop:app") for worker in config.workers),
+        )
+
+    site = Site(tmp_path_factory.mktemp("site"))
+    site.write()
+    site.is_original = True
+    with Cluster(site.directory / "cluster", masters=1, workers=1, change=configure) as site.cluster:
+        site.cluster.process("w1").arguments = ("--env-file", str(site.env_file))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(site.current)
+            patch.setenv("PWD", str(site.current))
+            patch.setenv("PYTHONPATH", str(site.libraries), prepend=os.pathsep)
+            site.cluster.start()
+        site.cluster.wait_ready()
+        wait_for_instances(site.cluster)
+        site.client = site.cluster.client()
+        yield site
+
+
+@pytest.fixture
+def site(started: Site) -> Site:
+    started.outage_file.unlink(missing_ok=True)
+    if not started.is_original:
+        started.deploy(SOURCE, "--grace", "0")
+        started.is_original = True
+    return started
+
+
+def test_no_request_fails_and_no_stream_breaks_during_reloads(site: Site) -> None:
+    """Streamed turns and webhooks go on through a graceful reload, a failed one, and one without a grace period."""
+    token = site.client.tokens.create(unique_name("load"))
+    url = f"http://{gateway_address(site.cluster, 'w1')}"
+    is_done = threading.Event()
+    answers: list[str] = []
+
+    def talk(http: httpx.Client) -> str:
+        headers = {"Authorization": f"Bearer {token}", "Accept": "text/event-stream"}
+        response = http.post("/v1/tasks/talk", params={"user": unique_name("ann")}, json={}, headers=headers)
+        lines = response.raise_for_status().text.splitlines()
+        events = [line.removeprefix("event: ") for line in lines if line.startswith("event: ")]
+        assert [event for event in events if event in ("output", "retract", "error", "done")] == [
+            *["output"] * 5,
+            "done",
+        ], response.text
+        last = [line for line in lines if line.startswith("data: ")][-1]
+        return f"talk {json.loads(last.removeprefix('data: '))['result']}"
+
+    def call_webhook(http: httpx.Client) -> str:
+        return f"hook {http.post('/hook').raise_for_status().text}"
+
+    def repeat(request: Callable[[httpx.Client], str]) -> None:
+        with httpx.Client(base_url=url, timeout=WAIT_S) as http:
+            while not is_done.is_set():
+                answers.append(request(http))
+
+    def wait_for_answers(word: str) -> None:
+        expected = {f"talk {word}", f"hook {word}"}
+        wait_until(lambda: expected <= set(answers) or any(each.done() for each in callers), f"{word} answers")
+
+    with ThreadPoolExecutor(8) as threads:
+        callers = [threads.submit(repeat, request) for request in [talk] * 6 + [call_webhook] * 2]
+        try:
+            wait_for_answers("one")
+            said = site.deploy(TWO)
+            wait_for_answers("two")
+            site.write("import missing")
+            assert site.reload()[0] == 1
+            site.deploy(SOURCE.replace('"one"', '"three"'), "--grace", "0")
+            wait_for_answers("three")
+        finally:
+            is_done.set()
+        for caller in callers:
+            caller.result()
+    assert "w1: serving version " in said
+
+
+@pytest.mark.full
+def test_a_reload_brings_libraries_and_variables_and_nothing_else_does(site: Site) -> None:
+    """Neither SIGHUP nor the process that replaces a crashed one reads the app's files or variables."""
+    site.write(TWO, variables="GREETING=changed")
+    site.worker.send_signal(signal.SIGHUP)
+    assert site.call("describe", crash=True) == site.call("describe") == ["one", 1, "hello"]
+    site.write(price=20, variables="")
+    status, said = site.reload("w1")
+    assert (status, "its Python files have not changed" in said) == (0, True), said
+    assert site.call("describe") == ["one", 20, None]
+    app = site.client.deployments.get("w1")
+    assert (app.app, app.directory, app.env_file) == ("shop:app", str(site.current), str(site.env_file))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("addition", "variables", "reason"),
+    [
+        ("import missing", "", "ModuleNotFoundError"),
+        ("os._exit(3)", "", "exit status 3"),
+        ("app.on_startup(lambda: 1 / 0)", "", "a startup hook failed"),
+        ("@app.health_check\ndef database():\n    raise OSError('password')", "", "check database failed: OSError"),
+        ("", "password", "app.env"),
+        ("import worker_agent.handler.pinning as p\np.__version__ = '99'", "", "but 99 is installed; restart it"),
+    ],
+)
+def test_after_a_failure_the_old_version_goes_on(site: Site, addition: str, variables: str, reason: str) -> None:
+    """The command says why, without secrets. The catalog keeps the old parameters, and no process remains."""
+    version = site.client.deployments.get("w1").version
+    site.write(TWO.replace("crash", "burn") + addition, variables=variables)
+    status, said = site.reload()
+    assert (status, reason in said, f"still serving version {version}" in said) == (1, True, True), said
+    assert "password" not in said
+    assert site.call("describe", crash=False) == ["one", 1, "hello"]
+    site.wait_for_old_processes_to_end()
+    site.write()
+    site.is_original = True
+
+
+@pytest.mark.full
+def test_an_outage_that_fails_both_versions_does_not_prevent_a_reload(site: Site) -> None:
+    site.outage_file.touch()
+    assert "these health checks still fail: provider" in site.deploy(TWO)
+
+
+@pytest.mark.full
+def test_running_attempts_finish_on_the_old_code_until_a_grace_period_ends(site: Site) -> None:
+    """That holds for an isolated attempt too, and through further reloads. A shorter period applies to all."""
+    gate = site.new_gate()
+    last_gate = site.new_gate()
+    isolated = site.start_slow(gate, crash=True)
+    shared = site.start_slow(gate)
+    hurried = site.start_slow(last_gate)
+    assert "3 running task(s) still have the old code" in site.deploy(TWO)
+    assert site.call("describe", crash=True) == ["two", 1, "hello"]
+    site.deploy(TWO.replace("crash", "burn"))
+    with pytest.raises(InvalidArguments):
+        site.call("describe", crash=False)
+    gate.touch()
+    assert isolated.result(WAIT_S) == shared.result(WAIT_S) == ["one", "one"]
+    site.deploy(TWO, "--grace", "0")
+    last_gate.touch()
+    assert hurried.result(WAIT_S) == ["one", "two"]
+    site.wait_for_old_processes_to_end()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("changed", ["code", "variable"])
+def test_a_rollback_resumes_paused_tasks(site: Site, changed: str) -> None:
+    """Also if the version has stayed the same."""
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    if changed == "code":
+        site.write(SOURCE.replace('"reserve"', '"charge"'))
+    else:
+        site.write(variables="FIRST_STEP=charge")
+    list(site.client.deployments.reload("w1", grace_s=0))
+    site.wait_for_old_processes_to_end()
+    task.signal("approval")
+    wait_until(lambda: "paused" in task.get().waiting_reason, "the task is paused")
+    site.write()
+    list(site.client.deployments.reload("w1"))
+    assert task.result(WAIT_S) == "one"
+
+
+@pytest.mark.full
+def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) -> None:
+    site.write(TWO + HANGING_HOOK.format(gate=str(site.new_gate())))
+    with closing(site.client.deployments.reload("w1")) as first:
+        assert [next(first).stage, next(first).stage] == ["importing", "starting"]
+        status, said = site.reload("--wait", "1")
+        assert (status != 0, "waiting for another reload" in said, "raise --wait" in said) == (True,) * 3, said
+        second = site.client.deployments.reload("w1")
+        assert next(second).stage == "waiting"
+        assert site.call("describe") == ["one", 1, "hello"]
+        site.write(SOURCE.replace('"one"', '"three"'))
+    assert [progress.stage for progress in second] == ["importing", "starting", "checking", "serving"]
+    assert site.call("describe") == ["three", 1, "hello"]
+    site.wait_for_old_processes_to_end()
+
+
+@pytest.mark.full
+def test_a_resident_keeps_the_old_code_while_that_can_serve_it(site: Site) -> None:
+    """It moves when the grace period ends, or for a turn of a task that the old code lacks."""
+    assert site.call("visit", "ann") == site.call("visit", "bob") == "one"
+    site.deploy(TWO + "app.task(visit, name='revisit')")
+    assert (site.call("visit", "ann"), site.call("visit", "cy")) == ("one", "two")
+    assert site.call("revisit", "bob") == "two"
+    site.deploy(TWO, "--grace", "0")
+    wait_until(lambda: site.client.deployments.get("w1").outdated_attempts == 0, "the residents have left")
+    assert site.call("visit", "ann") == "two"
+    site.wait_for_old_processes_to_end()
+
+
+@pytest.mark.full
+def test_reloads_are_audited(site: Site) -> None:
+    site.deploy(SOURCE, "--grace", "7")
+    log = site.client.access.audit(kind="changes")["worker/w1"]
+    assert not isinstance(log, CoordinatorError)
+    last = log.records[-1]
+    assert (last.action, last.outcome, last.details) == ("AppService/ReloadApp", "ok", "grace_s=7.0")
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(900)
+def test_a_hundred_reloads_leave_nothing_behind(site: Site) -> None:
+    def reload(times: int) -> tuple[int, int]:
+        for _ in range(times):
+            list(site.client.deployments.reload("w1"))
+            site.call("describe")
+        site.wait_for_old_processes_to_end()
+        return site.worker.num_fds(), site.worker.memory_info().rss
+
+    files_before, bytes_before = reload(10)
+    files_after, bytes_after = reload(90)
+    assert files_after <= files_before + 10
+    assert bytes_after <= bytes_before + (16 << 20)
