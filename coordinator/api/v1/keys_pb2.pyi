@@ -19,6 +19,50 @@ else:
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
+class RotateSecretsKeyRequest(_message.Message):
+    """Asks for a new key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Makes a retry apply at most once."""
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RotateSecretsKeyRequest: _TypeAlias = RotateSecretsKeyRequest  # noqa: Y015
+
+@_typing.final
+class RotateSecretsKeyResponse(_message.Message):
+    """Names the new key."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_NUMBER_FIELD_NUMBER: _builtins.int
+    key_number: _builtins.int
+    """Its number; see `ClusterKeys.secrets_keys`."""
+    def __init__(
+        self,
+        *,
+        key_number: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_number", b"key_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RotateSecretsKeyResponse: _TypeAlias = RotateSecretsKeyResponse  # noqa: Y015
+
+@_typing.final
 class GetClusterKeysRequest(_message.Message):
     """Has no parameters."""
 
@@ -76,13 +120,18 @@ class ClusterKeys(_message.Message):
     TASK_ID_KEY_FIELD_NUMBER: _builtins.int
     GRANT_KEYS_FIELD_NUMBER: _builtins.int
     IS_EXPOSED_FIELD_NUMBER: _builtins.int
+    SECRETS_KEYS_FIELD_NUMBER: _builtins.int
     task_id_key: _builtins.bytes
-    """Makes task ids unguessable, and derives the keys of users' secrets. It never changes, and survives a restore."""
+    """Makes task ids unguessable, and is key 0 of users' secrets. It never changes, and survives a restore."""
     is_exposed: _builtins.bool
     """A daemon that knows the newest grant key was removed or revoked, so the key must be replaced."""
     @_builtins.property
     def grant_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___GrantKey]:
         """Oldest first; at least one."""
+
+    @_builtins.property
+    def secrets_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Keys 1 and up of users' secrets. The last one encrypts. The others stay, for the rows in older copies of shards."""
 
     def __init__(
         self,
@@ -90,10 +139,11 @@ class ClusterKeys(_message.Message):
         task_id_key: _builtins.bytes = ...,
         grant_keys: _abc.Iterable[Global___GrantKey] | None = ...,
         is_exposed: _builtins.bool = ...,
+        secrets_keys: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_keys", b"grant_keys", "is_exposed", b"is_exposed", "task_id_key", b"task_id_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant_keys", b"grant_keys", "is_exposed", b"is_exposed", "secrets_keys", b"secrets_keys", "task_id_key", b"task_id_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -158,6 +208,28 @@ class UpdateClusterKeys(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateClusterKeys: _TypeAlias = UpdateClusterKeys  # noqa: Y015
+
+@_typing.final
+class AddSecretsKey(_message.Message):
+    """Appends to `ClusterKeys.secrets_keys`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.bytes
+    """32 random bytes."""
+    def __init__(
+        self,
+        *,
+        secret: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AddSecretsKey: _TypeAlias = AddSecretsKey  # noqa: Y015
 
 @_typing.final
 class Grant(_message.Message):

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class KeyServiceStub:
-    """Served by every master, for shard workers only.
+    """Served by every master.
     """
 
     def __init__(self, channel):
@@ -40,14 +40,26 @@ class KeyServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysResponse.FromString,
                 _registered_method=True)
+        self.RotateSecretsKey = channel.unary_unary(
+                '/coordinator.api.v1.KeyService/RotateSecretsKey',
+                request_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyResponse.FromString,
+                _registered_method=True)
 
 
 class KeyServiceServicer:
-    """Served by every master, for shard workers only.
+    """Served by every master.
     """
 
     def GetClusterKeys(self, request, context):
-        """Returns the keys.
+        """Returns the keys, to shard workers only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RotateSecretsKey(self, request, context):
+        """Creates a key for users' secrets. TaskService.ReencryptSecrets applies it to those that exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -61,6 +73,11 @@ def add_KeyServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysResponse.SerializeToString,
             ),
+            'RotateSecretsKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.RotateSecretsKey,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'coordinator.api.v1.KeyService', rpc_method_handlers)
@@ -70,7 +87,7 @@ def add_KeyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KeyService:
-    """Served by every master, for shard workers only.
+    """Served by every master.
     """
 
     @staticmethod
@@ -90,6 +107,33 @@ class KeyService:
             '/coordinator.api.v1.KeyService/GetClusterKeys',
             coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_keys__pb2.GetClusterKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RotateSecretsKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.KeyService/RotateSecretsKey',
+            coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_keys__pb2.RotateSecretsKeyResponse.FromString,
             options,
             channel_credentials,
             insecure,

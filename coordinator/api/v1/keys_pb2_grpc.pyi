@@ -27,25 +27,29 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KeyServiceStub:
-    """Served by every master, for shard workers only."""
+    """Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> KeyServiceAsyncStub: ...
     GetClusterKeys: _grpc.UnaryUnaryMultiCallable[_keys_pb2.GetClusterKeysRequest, _keys_pb2.GetClusterKeysResponse]
-    """Returns the keys."""
+    """Returns the keys, to shard workers only."""
+    RotateSecretsKey: _grpc.UnaryUnaryMultiCallable[_keys_pb2.RotateSecretsKeyRequest, _keys_pb2.RotateSecretsKeyResponse]
+    """Creates a key for users' secrets. TaskService.ReencryptSecrets applies it to those that exist."""
 
 @_typing.type_check_only
 class KeyServiceAsyncStub(KeyServiceStub):
-    """Served by every master, for shard workers only."""
+    """Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetClusterKeys: _aio.UnaryUnaryMultiCallable[_keys_pb2.GetClusterKeysRequest, _keys_pb2.GetClusterKeysResponse]  # type: ignore[assignment]
-    """Returns the keys."""
+    """Returns the keys, to shard workers only."""
+    RotateSecretsKey: _aio.UnaryUnaryMultiCallable[_keys_pb2.RotateSecretsKeyRequest, _keys_pb2.RotateSecretsKeyResponse]  # type: ignore[assignment]
+    """Creates a key for users' secrets. TaskService.ReencryptSecrets applies it to those that exist."""
 
 class KeyServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master, for shard workers only."""
+    """Served by every master."""
 
     @_abc_1.abstractmethod
     def GetClusterKeys(
@@ -53,6 +57,14 @@ class KeyServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _keys_pb2.GetClusterKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_keys_pb2.GetClusterKeysResponse, _abc.Awaitable[_keys_pb2.GetClusterKeysResponse]]:
-        """Returns the keys."""
+        """Returns the keys, to shard workers only."""
+
+    @_abc_1.abstractmethod
+    def RotateSecretsKey(
+        self,
+        request: _keys_pb2.RotateSecretsKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_keys_pb2.RotateSecretsKeyResponse, _abc.Awaitable[_keys_pb2.RotateSecretsKeyResponse]]:
+        """Creates a key for users' secrets. TaskService.ReencryptSecrets applies it to those that exist."""
 
 def add_KeyServiceServicer_to_server(servicer: KeyServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -2683,6 +2683,64 @@ class SetSecretResponse(_message.Message):
 Global___SetSecretResponse: _TypeAlias = SetSecretResponse  # noqa: Y015
 
 @_typing.final
+class ReencryptSecretsRequest(_message.Message):
+    """Sent to every shard worker after KeyService.RotateSecretsKey."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_NUMBER_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    key_number: _builtins.int
+    """The worker refuses the call until it has received this key."""
+    is_routed: _builtins.bool
+    """Always set."""
+    def __init__(
+        self,
+        *,
+        key_number: _builtins.int = ...,
+        is_routed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_routed", b"is_routed", "key_number", b"key_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReencryptSecretsRequest: _TypeAlias = ReencryptSecretsRequest  # noqa: Y015
+
+@_typing.final
+class ReencryptSecretsResponse(_message.Message):
+    """What a worker has done."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RANGES_FIELD_NUMBER: _builtins.int
+    REENCRYPTED_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
+    reencrypted: _builtins.int
+    """The secrets that it has encrypted again."""
+    unreadable: _builtins.int
+    """Those that it could not decrypt, and has left as they are."""
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
+        """The shards that this answer covers."""
+
+    def __init__(
+        self,
+        *,
+        ranges: _abc.Iterable[Global___HashRange] | None = ...,
+        reencrypted: _builtins.int = ...,
+        unreadable: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges", "reencrypted", b"reencrypted", "unreadable", b"unreadable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReencryptSecretsResponse: _TypeAlias = ReencryptSecretsResponse  # noqa: Y015
+
+@_typing.final
 class ListSecretsRequest(_message.Message):
     """Names a user."""
 

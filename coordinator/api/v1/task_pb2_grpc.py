@@ -132,6 +132,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretResponse.FromString,
                 _registered_method=True)
+        self.ReencryptSecrets = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/ReencryptSecrets',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
+                _registered_method=True)
         self.ListResidents = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/ListResidents',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsRequest.SerializeToString,
@@ -292,6 +297,13 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReencryptSecrets(self, request, context):
+        """Encrypts the secrets in this worker's shards with the newest key. Idempotent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListResidents(self, request, context):
         """Lists the resident programs that have run, or are about to.
         """
@@ -412,6 +424,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.DeleteSecret,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretResponse.SerializeToString,
+            ),
+            'ReencryptSecrets': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReencryptSecrets,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.SerializeToString,
             ),
             'ListResidents': grpc.unary_unary_rpc_method_handler(
                     servicer.ListResidents,
@@ -928,6 +945,33 @@ class TaskService:
             '/coordinator.api.v1.TaskService/DeleteSecret',
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.DeleteSecretResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReencryptSecrets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/ReencryptSecrets',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -79,6 +79,8 @@ class TaskServiceStub:
     """Returns the names of a user's secrets."""
     DeleteSecret: _grpc.UnaryUnaryMultiCallable[_task_pb2.DeleteSecretRequest, _task_pb2.DeleteSecretResponse]
     """Deletes a secret, if it exists."""
+    ReencryptSecrets: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReencryptSecretsRequest, _task_pb2.ReencryptSecretsResponse]
+    """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
     ListResidents: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListResidentsRequest, _task_pb2.ListResidentsResponse]
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _grpc.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]
@@ -139,6 +141,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Returns the names of a user's secrets."""
     DeleteSecret: _aio.UnaryUnaryMultiCallable[_task_pb2.DeleteSecretRequest, _task_pb2.DeleteSecretResponse]  # type: ignore[assignment]
     """Deletes a secret, if it exists."""
+    ReencryptSecrets: _aio.UnaryUnaryMultiCallable[_task_pb2.ReencryptSecretsRequest, _task_pb2.ReencryptSecretsResponse]  # type: ignore[assignment]
+    """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
     ListResidents: _aio.UnaryUnaryMultiCallable[_task_pb2.ListResidentsRequest, _task_pb2.ListResidentsResponse]  # type: ignore[assignment]
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _aio.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]  # type: ignore[assignment]
@@ -304,6 +308,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.DeleteSecretResponse, _abc.Awaitable[_task_pb2.DeleteSecretResponse]]:
         """Deletes a secret, if it exists."""
+
+    @_abc_1.abstractmethod
+    def ReencryptSecrets(
+        self,
+        request: _task_pb2.ReencryptSecretsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ReencryptSecretsResponse, _abc.Awaitable[_task_pb2.ReencryptSecretsResponse]]:
+        """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
 
     @_abc_1.abstractmethod
     def ListResidents(

@@ -26,6 +26,8 @@ class Scope:
     """The most urgent class, "P0" to "P6"; empty for no limit. Less urgent classes sort later."""
     needs_user: bool = False
     """Whether submissions must name a user, so that per-user quotas apply."""
+    is_sign_in: bool = False
+    """Whether the user has signed in at the application's own service, and so may manage their secrets."""
 
     @classmethod
     def parse(cls, user: str | None = None, tasks: Iterable[str] | None = None, priority_max: str = "") -> Self:

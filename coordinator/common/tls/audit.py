@@ -1,6 +1,6 @@
-"""A daemon's audit log: administrative changes, refusals and signals, as JSON lines.
+"""A daemon's audit log: administrative changes, refusals, signals and changes of secrets, as JSON lines.
 
-Each of the three kinds has its own files, so that refusals and signals cannot push the changes out of the log. Anyone
+Each kind has its own files, so that what users can cause does not push administrative changes out of the log. Anyone
 can cause a refusal, so refusals are also rate-limited. Signals are recorded because they show who approved what. A
 background thread does the writing, so a slow or full disk never blocks a request.
 """
@@ -23,14 +23,17 @@ from google.protobuf.message import Message
 from coordinator.api.v1.access_pb2 import AuditRecord
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, make_private_directory
 
-KINDS = ("changes", "refusals", "signals")
+KINDS = ("changes", "refusals", "signals", "secrets")
 SIGNAL_ACTION = "TaskService/SignalTask"
+SET_SECRET_ACTION = "TaskService/SetSecret"
+DELETE_SECRET_ACTION = "TaskService/DeleteSecret"
 FILE_BYTES_MAX = 8 << 20
 FILES_KEPT = 4
 TEXT_LENGTH_MAX = 500
 WINDOW_S = 60.0
 REFUSALS_MAX = 20
 """Per caller and window. Further refusals are recorded as one count."""
+_KIND_OF_ACTION = {SIGNAL_ACTION: "signals", SET_SECRET_ACTION: "secrets", DELETE_SECRET_ACTION: "secrets"}
 _NAME_FIELDS = frozenset({"id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 
 _log = logging.getLogger(__name__)
@@ -88,7 +91,7 @@ class AuditLog:
     def add(self, entry: AuditRecord) -> None:
         """Queue a record, unless its caller has had too many refusals."""
         if entry.outcome != "denied":
-            self._queue("signals" if entry.action == SIGNAL_ACTION else "changes", entry)
+            self._queue(_KIND_OF_ACTION.get(entry.action, "changes"), entry)
             return
         if not self._refusals:
             asyncio.get_running_loop().call_later(WINDOW_S, self._end_window)

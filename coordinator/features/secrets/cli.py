@@ -1,4 +1,4 @@
-"""clusterctl secrets: set, list and delete the secrets of a user."""
+"""clusterctl secrets: set, list and delete the secrets of a user, and rotate their key."""
 
 from __future__ import annotations
 
@@ -75,3 +75,19 @@ def delete(session: Session, user: str, name: str) -> None:
         raise Refused(RefusalReason.NOT_FOUND, f"user {user!r} has no secret {name!r}; see `clusterctl secrets list`")
     client.delete(name, user=user)
     session.show({"deleted": name}, lambda: f"deleted secret {name} of user {user}")
+
+
+@secrets.command("rotate-key")
+@pass_session
+def rotate_key(session: Session) -> None:
+    """Encrypt all users' secrets with a new key. Tasks can read them throughout.
+
+    \b
+    Example:
+      clusterctl secrets rotate-key
+    """
+    rotation = session.client(SecretsClient).rotate_key()
+    lines = [f"secrets encrypted with the new key: {rotation.reencrypted}; take a backup, as older ones lack that key"]
+    if rotation.unreadable:
+        lines.append(f"secrets that cannot be decrypted: {rotation.unreadable}; the workers' logs name them")
+    session.show(asdict(rotation), lambda: "\n".join(lines))

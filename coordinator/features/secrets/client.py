@@ -2,17 +2,35 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
+from coordinator.api.v1.keys_pb2 import RotateSecretsKeyRequest
+from coordinator.api.v1.keys_pb2_grpc import KeyServiceStub
 from coordinator.api.v1.task_pb2 import DeleteSecretRequest, ListSecretsRequest, SetSecretRequest
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import key_hash
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
+from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.secrets.model import check_name, check_value
 from coordinator.features.tasks.client import open_router
+
+REENCRYPTION_TIMEOUT_S = 300.0
+
+
+@dataclass(frozen=True)
+class KeyRotation:
+    """The result of `cluster.secrets.rotate_key`."""
+
+    key_number: int
+    """How often the key has been rotated."""
+    reencrypted: int
+    """The number of secrets that were encrypted again."""
+    unreadable: int
+    """The number of those that no key of the cluster decrypts. They must be set again."""
 
 
 class AsyncSecretsClient(Namespace):
@@ -56,6 +74,22 @@ class AsyncSecretsClient(Namespace):
         """
         await self._call("DeleteSecret", user, DeleteSecretRequest(name=check_name(name)))
 
+    async def rotate_key(self) -> KeyRotation:
+        """Encrypt all users' secrets with a new key. Tasks can read them throughout. For operators.
+
+        Raises:
+            Unreachable: A shard was unavailable for five minutes. Nothing is lost; call it again.
+        """
+        request = RotateSecretsKeyRequest(request_id=new_request_id())
+        created = await self._masters.call(lambda link: link.stub(KeyServiceStub).RotateSecretsKey, request)
+        router = self._connection.shared(open_router)
+        responses = await router.reencrypt_secrets(created.key_number, REENCRYPTION_TIMEOUT_S)
+        return KeyRotation(
+            key_number=created.key_number,
+            reencrypted=sum(each.reencrypted for each in responses),
+            unreadable=sum(each.unreadable for each in responses),
+        )
+
 
 class SecretsClient(BlockingNamespace[AsyncSecretsClient]):
     """The blocking form of `AsyncSecretsClient`."""
@@ -65,3 +99,4 @@ class SecretsClient(BlockingNamespace[AsyncSecretsClient]):
     set = blocking(AsyncSecretsClient.set)
     list = blocking(AsyncSecretsClient.list)
     delete = blocking(AsyncSecretsClient.delete)
+    rotate_key = blocking(AsyncSecretsClient.rotate_key)

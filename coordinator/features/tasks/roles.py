@@ -28,6 +28,7 @@ ROLES = {
     _TASKS + "SetSecret": _CALLERS,
     _TASKS + "ListSecrets": _CALLERS,
     _TASKS + "DeleteSecret": _CALLERS,
+    _TASKS + "ReencryptSecrets": OPERATORS,
     _TASKS + "ListTasks": READERS | _WORKERS,
     _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
     _TASKS + "ListResidents": READERS,

@@ -454,6 +454,16 @@ class TaskRouter:
         counts = {at.first: users for each in responses for at, users in zip(each.ranges, each.users, strict=True)}
         return sum(counts.values())
 
+    async def reencrypt_secrets(self, key_number: int, timeout_s: float) -> list[task_pb2.ReencryptSecretsResponse]:
+        """Have every shard's secrets encrypted with this key, or a newer one. Raises Unreachable."""
+        request = task_pb2.ReencryptSecretsRequest(key_number=key_number)
+        responses, silent = await self._gather("ReencryptSecrets", request, timeout_s, is_cumulative=True)
+        if silent:
+            raise errors.Unreachable(
+                f"some secrets still have the old key, so rotate it again: {describe_silent(silent)}"
+            )
+        return responses
+
     async def _pools(self, pool: str) -> list[str]:
         """Return one pool, or all if it is empty. Raises Refused if it is unknown."""
         names = (await self.catalog.get(lambda catalog: pool in catalog.pools)).pools

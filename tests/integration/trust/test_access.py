@@ -111,6 +111,15 @@ def test_a_jwt_is_a_user_token(call: Gateway, provider: Provider) -> None:
     assert "another app" in call(provider.sign_in("ann", "other-app"), NOTE, 401)["message"]
 
 
+def test_a_signed_in_user_manages_only_their_own_secrets(call: Gateway, provider: Provider) -> None:
+    """Their token always lists tasks, for which any other token is refused."""
+    ann = provider.sign_in("ann")
+    assert call.send(ann, "PUT /v1/secrets/mail", "hunter2").status_code == 204
+    assert [each["name"] for each in call(ann, "GET /v1/secrets")["secrets"]] == ["mail"]
+    call(provider.sign_in("bob"), "DELETE /v1/secrets/mail?user=ann", 403)
+    assert call.send(ann, "DELETE /v1/secrets/mail").status_code == 204
+
+
 def test_a_client_finds_the_issuer_from_a_refusal(call: Gateway, provider: Provider) -> None:
     """A page on a listed origin can read both the challenge and the metadata."""
     metadata = "/.well-known/oauth-protected-resource"

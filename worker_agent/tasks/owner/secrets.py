@@ -1,13 +1,15 @@
 """Store a user's secrets. The owner encrypts a value before it becomes a row, and decrypts it only for an attempt.
 
-A row is the time (8 bytes), a random nonce (12 bytes), and the value in AES-256-GCM with the name as associated data.
-Each user has a key of their own, so a row that is copied to another user or name does not decrypt. It is derived from
-the cluster's `task_id_key`, which never changes, reaches only shard workers, and is restored with a backup.
+A row is the number of a cluster key (2 bytes), the time (6 bytes), a random nonce (12 bytes), and the value in
+AES-256-GCM with the name as associated data. Each user has a key of their own, so a row that is copied to another user
+or name does not decrypt. It is derived from that cluster key, which reaches only shard workers, and is in every backup.
 """
 
 from __future__ import annotations
 
+import logging
 import os
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
@@ -16,29 +18,48 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coordinator.api.v1.task_pb2 import Secret
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.common.model.keys import SECRET_PREFIX
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, Unreachable
+from coordinator.common.model.keys import SECRET_PREFIX, check_user_id
 from coordinator.features.secrets.model import SECRETS_MAX, check_name, check_value
 from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
 
-_TIME_BYTES = 8
+_KEY_NUMBER_BYTES = 2
+_TIME_BYTES = 6
 _NONCE_BYTES = 12
+
+_log = logging.getLogger(__name__)
 
 
 class _SecretRow(NamedTuple):
+    key_number: int
     updated_unix_ms: int
     nonce: bytes
     encrypted: bytes
 
     @classmethod
     def parse(cls, value: bytes) -> _SecretRow:
-        rest = value[_TIME_BYTES:]
-        return cls(int.from_bytes(value[:_TIME_BYTES]), rest[:_NONCE_BYTES], rest[_NONCE_BYTES:])
+        time_end = _KEY_NUMBER_BYTES + _TIME_BYTES
+        nonce_end = time_end + _NONCE_BYTES
+        return cls(
+            key_number=int.from_bytes(value[:_KEY_NUMBER_BYTES]),
+            updated_unix_ms=int.from_bytes(value[_KEY_NUMBER_BYTES:time_end]),
+            nonce=value[time_end:nonce_end],
+            encrypted=value[nonce_end:],
+        )
 
     def encode(self) -> bytes:
-        return self.updated_unix_ms.to_bytes(_TIME_BYTES) + self.nonce + self.encrypted
+        head = self.key_number.to_bytes(_KEY_NUMBER_BYTES) + self.updated_unix_ms.to_bytes(_TIME_BYTES)
+        return head + self.nonce + self.encrypted
+
+
+@dataclass
+class Reencryption:
+    """Counts the secrets that a rotation of the key has met."""
+
+    reencrypted: int = 0
+    unreadable: int = 0
 
 
 class Secrets:
@@ -49,28 +70,47 @@ class Secrets:
 
     def put(self, home: Home, name: str, value: bytes) -> None:
         """Create or replace a secret."""
+        check_user_id(home.user)
         key = _row_key(home, name)
         is_new = home.get(key) is None
         if is_new and len(home.keys(SECRET_PREFIX, SECRETS_MAX)) == SECRETS_MAX:
             raise InvalidRequest(f"user {home.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
-        nonce = os.urandom(_NONCE_BYTES)
-        encrypted = self._cipher(home).encrypt(nonce, check_value(value), name.encode())
-        home.put(key, _SecretRow(self._context.clock.wall_ms(), nonce, encrypted).encode())
+        home.put(key, self._encrypt(home, name, check_value(value), updated_ms=self._context.clock.wall_ms()))
 
     def read(self, home: Home, name: str) -> str:
-        """Return a secret's value, or "" if there is none. Raises Refused if its row is not authentic."""
+        """Return a secret's value, or "" if there is none.
+
+        Raises:
+            Refused: Its row is not authentic.
+            Unreachable: This worker lacks its key, as it may for a moment after a rotation.
+        """
         value = home.get(_row_key(home, name))
         if value is None:
             return ""
-        row = _SecretRow.parse(value)
-        try:
-            return self._cipher(home).decrypt(row.nonce, row.encrypted, name.encode()).decode()
-        except (InvalidTag, ValueError):
-            raise Refused(
-                RefusalReason.PRECONDITION,
-                f"cannot decrypt secret {name!r} of user {home.user[:100]!r}: it was altered, or comes from another "
-                "cluster; set it again with `clusterctl secrets set`",
-            ) from None
+        return self._decrypt(home, name, _SecretRow.parse(value)).decode()
+
+    def reencrypt(self, home: Home, counts: Reencryption) -> None:
+        """Encrypt a user's secrets with the newest key, and add them to `counts`."""
+        if home.generation.is_erasing:
+            return
+        for key in home.keys(SECRET_PREFIX, SECRETS_MAX):
+            name = key.removeprefix(SECRET_PREFIX)
+            row = _SecretRow.parse(home.get(key) or b"")
+            if row.key_number == self.newest_key_number():
+                continue
+            try:
+                value = self._decrypt(home, name, row)
+            except (Refused, Unreachable) as error:
+                _log.warning("%s", error)
+                counts.unreadable += 1
+                continue
+            home.put(key, self._encrypt(home, name, value, updated_ms=row.updated_unix_ms))
+            home.cut()
+            counts.reencrypted += 1
+
+    def newest_key_number(self) -> int:
+        """Return the number of the key that encrypts."""
+        return len(self._context.grants.keys().secrets_keys)
 
     def delete(self, home: Home, name: str) -> None:
         """Delete a secret, if it exists."""
@@ -83,9 +123,28 @@ class Secrets:
             for key, value in home.scan(SECRET_PREFIX, limit=SECRETS_MAX)
         ]
 
-    def _cipher(self, home: Home) -> AESGCM:
+    def _encrypt(self, home: Home, name: str, value: bytes, *, updated_ms: int) -> bytes:
+        key_number = self.newest_key_number()
+        nonce = os.urandom(_NONCE_BYTES)
+        encrypted = self._cipher(home, key_number).encrypt(nonce, value, name.encode())
+        return _SecretRow(key_number=key_number, updated_unix_ms=updated_ms, nonce=nonce, encrypted=encrypted).encode()
+
+    def _decrypt(self, home: Home, name: str, row: _SecretRow) -> bytes:
+        problem = f"cannot decrypt secret {name!r} of user {home.user[:100]!r}"
+        advice = "set it again with `clusterctl secrets set`"
+        if row.key_number > self.newest_key_number():
+            raise Unreachable(f"{problem}: this worker has not received key {row.key_number}; if that lasts, {advice}")
+        try:
+            return self._cipher(home, row.key_number).decrypt(row.nonce, row.encrypted, name.encode())
+        except (InvalidTag, ValueError):
+            reason = "it was altered, or comes from another cluster"
+            raise Refused(RefusalReason.PRECONDITION, f"{problem}: {reason}; {advice}") from None
+
+    def _cipher(self, home: Home, key_number: int) -> AESGCM:
+        keys = self._context.grants.keys()
+        cluster_key = keys.secrets_keys[key_number - 1] if key_number else keys.task_id_key
         derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{home.name}".encode())
-        return AESGCM(derivation.derive(self._context.grants.keys().task_id_key))
+        return AESGCM(derivation.derive(cluster_key))
 
 
 def _row_key(home: Home, name: str) -> str:

@@ -35,6 +35,7 @@ from worker_agent.data.state.writes import check_user
 from worker_agent.tasks.owner import listing, resident_admin, scheduler
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.secrets import Reencryption
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.threads.search import BYTES_OFF_LOOP, search_threads
 from worker_agent.tasks.rpc.attachment import InstanceStream
@@ -47,6 +48,9 @@ from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
+
+REENCRYPTED_TOGETHER = 50
+"""The users whose secrets are encrypted again in one event loop iteration."""
 PARSED_HERE_BYTES = 2 << 10
 """A larger signal is checked off the loop that serves shards."""
 
@@ -306,8 +310,12 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         action: Callable[[Owner, Home, Scope], T],
         *,
         is_change: bool = False,
+        audit_action: str = "",
     ) -> T:
-        """Apply a function to the home of a request's user, and return once its result is durable."""
+        """Apply a function to the home of a request's user, and return once its result is durable.
+
+        With `audit_action`, record the caller, and the request's `user` and `name`.
+        """
         caller = await self._caller(request, context, method)
         check_user(request.user)
         caller.scope.check(request.user)
@@ -318,7 +326,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             self._owners.check_writable(owner)
         home = self._driver.apply(owner.home, request.user)
         caller.check_access(home)
-        return await self._driver.ask(home, partial(action, owner, home, caller.scope), is_change=is_change)
+        result = await self._driver.ask(home, partial(action, owner, home, caller.scope), is_change=is_change)
+        if audit_action:
+            audit.record(caller.name, audit_action, "ok", f"name={request.name} user={request.user}")
+        return result
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:
         def list_threads(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListThreadsResponse:
@@ -375,7 +386,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             owner.secrets.put(home, request.name, request.value)
             return task_pb2.SetSecretResponse()
 
-        return await self._with_home(request, context, "SetSecret", put, is_change=True)
+        return await self._with_home(
+            request, context, "SetSecret", put, is_change=True, audit_action=audit.SET_SECRET_ACTION
+        )
 
     async def ListSecrets(self, request: task_pb2.ListSecretsRequest, context: Context) -> task_pb2.ListSecretsResponse:
         def list_secrets(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListSecretsResponse:
@@ -392,7 +405,28 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             owner.secrets.delete(home, request.name)
             return task_pb2.DeleteSecretResponse()
 
-        return await self._with_home(request, context, "DeleteSecret", delete, is_change=True)
+        return await self._with_home(
+            request, context, "DeleteSecret", delete, is_change=True, audit_action=audit.DELETE_SECRET_ACTION
+        )
+
+    async def ReencryptSecrets(
+        self, request: task_pb2.ReencryptSecretsRequest, context: Context
+    ) -> task_pb2.ReencryptSecretsResponse:
+        counts = Reencryption()
+        owners = await self._owners.confirmed()
+        for owner in owners:
+            if owner.secrets.newest_key_number() < request.key_number:
+                raise NotPrimary(f"worker {self._owners.worker_id} has not received the new key yet")
+            # A home with a secret never leaves memory. One that arrives from now on is written with the new key.
+            homes = list(owner.homes.by_name.values())
+            for start in range(0, len(homes), REENCRYPTED_TOGETHER):
+                self._owners.check_writable(owner)
+                group = homes[start : start + REENCRYPTED_TOGETHER]
+                changes = [self._driver.ask(home, partial(owner.secrets.reencrypt, home, counts)) for home in group]
+                await asyncio.gather(*changes)
+        return task_pb2.ReencryptSecretsResponse(
+            ranges=ranges_of(owners), reencrypted=counts.reencrypted, unreadable=counts.unreadable
+        )
 
     async def ResolveDeadLetters(
         self, request: task_pb2.ResolveDeadLettersRequest, context: Context
@@ -462,8 +496,11 @@ def _check_not_routed(request: Any, credentials: Iterable[task_pb2.TaskCredentia
 
 
 def _check_may_use_secrets(scope: Scope) -> None:
-    """Refuse a token that lists tasks. It could otherwise change the accounts that the user's other tasks use."""
-    if scope.tasks is not None:
+    """Refuse a token that lists tasks. It could otherwise change the accounts that the user's other tasks use.
+
+    A sign-in always has such a list, but there it limits the user, and not a program that was given their token.
+    """
+    if scope.tasks is not None and not scope.is_sign_in:
         raise Forbidden("a token that is limited to certain tasks may not use secrets; use one without a task list")
 
 

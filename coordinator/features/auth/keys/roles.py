@@ -1,5 +1,9 @@
-"""Which roles may fetch the cluster's keys."""
+"""Which roles may fetch or rotate the cluster's keys."""
 
+from coordinator.common.tls.authorization import OPERATORS
 from coordinator.common.tls.certificates import Role
 
-ROLES = {"/coordinator.api.v1.KeyService/GetClusterKeys": frozenset({Role.WORKER})}
+ROLES = {
+    "/coordinator.api.v1.KeyService/GetClusterKeys": frozenset({Role.WORKER}),
+    "/coordinator.api.v1.KeyService/RotateSecretsKey": OPERATORS,
+}

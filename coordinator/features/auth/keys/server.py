@@ -16,7 +16,7 @@ from coordinator.common.tls.interceptor import caller_of
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.auth.keys.grants import grant_ttl_ms
-from coordinator.features.auth.keys.machine import KEY_BYTES, current_keys
+from coordinator.features.auth.keys.machine import CLUSTER_KEYS, KEY_BYTES, current_keys
 
 
 class KeyService(KeyServiceServicer):
@@ -39,6 +39,14 @@ class KeyService(KeyServiceServicer):
             await self._master.submit(Command(update_cluster_keys=update), "", context)
             raise NoLeader("the cluster's keys have just changed; try again")  # The retry is authorized again.
         return api.GetClusterKeysResponse(keys=current_keys(state), digest=_digest(state), cluster_id=state.cluster_id)
+
+    async def RotateSecretsKey(
+        self, request: api.RotateSecretsKeyRequest, context: Call
+    ) -> api.RotateSecretsKeyResponse:
+        command = Command(add_secrets_key=api.AddSecretsKey(secret=secrets.token_bytes(KEY_BYTES)))
+        await self._master.submit(command, request.request_id, context)
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        return api.RotateSecretsKeyResponse(key_number=len(CLUSTER_KEYS.of(state)[""].secrets_keys))
 
 
 def _is_member(state: State, node_id: str) -> bool:

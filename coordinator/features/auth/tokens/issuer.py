@@ -11,6 +11,7 @@ import asyncio
 import json
 import logging
 import math
+from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -119,7 +120,7 @@ class Issuer:
                 raise Unauthenticated(f"the token is invalid ({str(error)[:200]}); sign in again") from None
             _check_audience(claims, settings)
             _check_verified(claims, settings.user_claim)
-            return Token(NAME, "service", b"", issued_ms, expires_ms, scope, b"")
+            return Token(NAME, "service", b"", issued_ms, expires_ms, replace(scope, is_sign_in=True), b"")
         return None
 
     async def _poll(self) -> None:

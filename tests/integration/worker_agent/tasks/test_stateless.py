@@ -128,6 +128,31 @@ def test_a_token_reaches_only_its_own_user(cluster: LocalCluster, client: Cluste
     assert has_value(client, user, VALUE)
     assert send(own, "DELETE", "/mail").status_code == 204
     assert send(own, "GET").json() == {"secrets": []}
+    audited = [
+        line for line in clusterctl(cluster, "events", "audit", "--kind", "secrets").splitlines() if user in line
+    ]
+    assert ["SetSecret" in line for line in audited] == [True, False]
+
+
+@pytest.mark.full
+def test_a_rotation_encrypts_every_secret_again(cluster: LocalCluster, client: ClusterClient, user: str) -> None:
+    """Values and times stay. A row that no key decrypts is counted, and holds up no other."""
+
+    def read_row() -> bytes:
+        read: Any = client.internal.send_state(
+            ReadRequest(user=user, keys=[f"{SECRET_PREFIX}mail"], include_hidden=True)
+        )
+        return bytes(read.items[0].value)
+
+    client.secrets.set("mail", VALUE, user=user)
+    old_row = read_row()
+    copy = Mutation(key=f"{SECRET_PREFIX}copy", put=old_row)
+    client.internal.send_state(WriteRequest(user=user, mutations=[copy], include_hidden=True))
+    listed = client.secrets.list(user=user)
+    assert "cannot be decrypted" in clusterctl(cluster, "secrets", "rotate-key")
+    assert read_row()[8:] != old_row[8:]
+    assert client.secrets.list(user=user) == listed
+    assert has_value(client, user, VALUE)
 
 
 @pytest.mark.full
@@ -196,6 +221,7 @@ def test_a_secret_outlives_its_machines_and_its_cluster(tmp_path: Path) -> None:
     with app_cluster(tmp_path / "old", APP, masters=3, workers=1) as old:
         client = old.client()
         client.secrets.set("mail", VALUE, user="ann")
+        assert client.secrets.rotate_key().reencrypted == 1
         old.kill(leader := old.wait_leader())
         old.wait_leader(other_than=leader)
         old.add_worker("w2")

@@ -234,7 +234,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
-    changes |= {"DeleteDefinitions", "AddMaster", "RemoveMaster"}
+    changes |= {"DeleteDefinitions", "AddMaster", "RemoveMaster", "RotateSecretsKey", "ReencryptSecrets"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
     for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress", "Relay"}
@@ -251,7 +251,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = name in for_instances or any(
                     each in method for each in ("Session", "Health", ".TaskService")
                 )
-                expected &= name not in ("GetPoolStats", "ListResidents", "SyncLoop")
+                expected &= name not in ("GetPoolStats", "ListResidents", "SyncLoop", "ReencryptSecrets")
             elif "DispatchService" in method or name in (
                 "Open",
                 "GetWorkerConfig",

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.access_types_pb2 import Revocation
-from coordinator.api.v1.keys_pb2 import UpdateClusterKeys
+from coordinator.api.v1.keys_pb2 import AddSecretsKey, UpdateClusterKeys
 from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.clock import ManualClock
@@ -46,15 +46,17 @@ def test_a_grant_reaches_no_state_except_its_users_generation() -> None:
 
 
 def test_a_revocation_replaces_only_the_grant_key() -> None:
-    """The old key gets an expiry, the task id key stays, and both survive a snapshot."""
+    """The old key gets an expiry, the other keys stay, and all survive a snapshot."""
     driver = MachineDriver()
     driver.bootstrap()
     driver.state = replace(driver.state, cluster_version=2)
     driver.accept(update_cluster_keys=UpdateClusterKeys(task_id_key=b"a" * 32, grant_key=b"b" * 32))
+    driver.accept(add_secrets_key=AddSecretsKey(secret=b"s" * 32))
     driver.accept(revoke_certificates=Revocation(role="worker", id="w1"))
     assert current_keys(driver.state) is None
     driver.accept(update_cluster_keys=UpdateClusterKeys(task_id_key=b"c" * 32, grant_key=b"d" * 32))
     keys = current_keys(decode_snapshot(encode_snapshot(driver.state)))
     assert keys is not None
     assert keys.task_id_key == b"a" * 32
+    assert keys.secrets_keys == [b"s" * 32]
     assert [(key.secret[:1], bool(key.expires_unix_ms)) for key in keys.grant_keys] == [(b"b", True), (b"d", False)]
