@@ -1,6 +1,6 @@
 """The directory, which maps addresses and link codes to users.
 
-Its entries are spread over the states of `DIRECTORY_USERS` made-up users, under digests. A task can read only its own
+Its entries are spread over the states of `DIRECTORY_USERS` system users, under digests. A task can read only its own
 user's state, so every other task reaches an entry through the task `channels.NAME.directory`.
 """
 

@@ -42,6 +42,11 @@ GENERATION_KEY = f"{SYSTEM_PREFIX}user/generation"
 """The hidden key that an erased user keeps: a UserGeneration. It sorts after the threads."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
+SYSTEM_USER = re.compile(r"channels\.(directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")
+"""Fully matches the users as which the channels work for many people: their directory, and the checks of new mail.
+
+No token may act as one. They have no user quotas, and their tasks keep no arguments or steps after they have succeeded.
+"""
 _MISLEADING = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """White space at either end, control characters, line separators, and what changes the direction of text."""
 
@@ -74,6 +79,11 @@ def check_user_id(user: str) -> None:
         raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
     if _MISLEADING.search(user):
         raise InvalidRequest(f"user {user[:100]!r} has white space at an end or a control character; remove it")
+
+
+def reserved_user(user: str) -> InvalidRequest:
+    """Return the error for a caller who names a `SYSTEM_USER`."""
+    return InvalidRequest(f"user {user[:100]!r} is reserved for the cluster's own tasks; use another name")
 
 
 def key_hash(key: str) -> int:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
-from coordinator.common.model.keys import check_user_id
+from coordinator.common.model.keys import SYSTEM_USER, check_user_id, reserved_user
 from coordinator.common.model.options import check_id
 
 TASK_NAMES_MAX = 100
@@ -35,6 +35,8 @@ class Scope:
         names = frozenset([tasks] if isinstance(tasks, str) else tasks or ())
         if user is not None:
             check_user_id(user)
+            if SYSTEM_USER.fullmatch(user):
+                raise reserved_user(user)
         if tasks is not None and not 1 <= len(names) <= TASK_NAMES_MAX:
             raise InvalidRequest(f"the token lists {len(names)} tasks; list 1 to {TASK_NAMES_MAX}")
         for name in sorted(names):

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
+from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.quotas.model import BUDGETS, CONSUMABLES, MEASURED, TASK_RESOURCES, USER_RATES
 
 Amounts = Mapping[str, float]
@@ -126,6 +127,8 @@ class QuotaRules:
         if subject.scope == "unreserved":
             whole, reserve = self.limits(Subject("instance", subject.name)), self._scopes["reserve"]
             return {name: max(0, round(value - reserve.get(name, 0), 6)) for name, value in whole.items()}
+        if subject.scope == "user" and SYSTEM_USER.fullmatch(subject.name):
+            return {}  # It works for many people, and a stranger could use up what they share.
         inherited = self._tiers[self.tier(subject.name)] if subject.scope == "user" else self._scopes[subject.scope]
         return self._override(inherited, subject) if subject.name else inherited
 

@@ -8,6 +8,7 @@ import json
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -22,6 +23,7 @@ from tests.support.gateway import gateway_address
 from tests.support.servers.messaging import BOT_SECRET, BOT_TOKEN, BotApi, Sent, TwilioApi, post
 from tests.support.waiting import wait_until
 from tests.support.webhooks import PUBLIC_URL, twilio_request
+from worker_agent.channels.directory import directory_user
 
 pytestmark = pytest.mark.behaviour
 
@@ -224,6 +226,32 @@ def test_suspension_and_erasure(world: World) -> None:
     assert not world.client.tasks.list(user=user).tasks
     assert world.bot.inbox(chat).empty()
     world.linked(user, chat)
+
+
+@pytest.mark.full
+def test_the_directory_keeps_no_message_and_has_no_quota(world: World, tmp_path: Path) -> None:
+    """A stranger cannot silence a user whose directory user it shares, and an erasure leaves no text or address."""
+    user, chat = world.linked(chat=7_000_123_456)
+    shared = directory_user(str(chat))
+    stranger = next(each for each in itertools.count(8_000_123_456) if directory_user(str(each)) == shared)
+    world.client.quotas.set("user", limits={"submissions_per_min": 10})
+    try:
+        for _ in range(20):
+            world.text(stranger, "private spam")
+        assert world.ask(chat, "private words " * 50).text.startswith("echo: private words")
+    finally:
+        world.client.quotas.set("user", reset=True)
+    token = world.client.tokens.create(unique_name("site"))
+    assert post(f"{world.url}/v1/tasks/notify?user={shared}", b"{}", {"Authorization": f"Bearer {token}"})[0] == 400
+
+    world.settle()
+    world.client.users.erase(user)
+    done = run_clusterctl("--config", world.cluster.config_path, "backup", "create", tmp_path / "backup")
+    assert done.returncode == 0, done.stderr
+    everything = (tmp_path / "backup").read_bytes()
+    assert b"channels.telegram.route" in everything
+    for trace in ("private words", "private spam", str(chat), str(stranger)):
+        assert trace.encode() not in everything
 
 
 @pytest.mark.full

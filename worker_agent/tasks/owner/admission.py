@@ -11,7 +11,7 @@ from copy import copy
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, UnknownTask
-from coordinator.common.model.keys import check_user_id
+from coordinator.common.model.keys import SYSTEM_USER, check_user_id, reserved_user
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
@@ -149,5 +149,8 @@ def _check_options(submission: task_pb2.TaskSubmission, definition: catalog_pb2.
 
     if submission.user:
         check_user_id(submission.user)
+        # A schedule, a webhook or a broker may pass on a name that a stranger has chosen, to escape the quotas.
+        if SYSTEM_USER.fullmatch(submission.user) and not definition.cross_user:
+            raise reserved_user(submission.user)
     elif definition.serial and not definition.is_serial_in_thread:
         raise InvalidRequest(f"task {definition.name} runs serially per user; submit it with a user")

@@ -148,6 +148,7 @@ class Owner:
             turns=self.turns,
             schedules=self.schedules,
             residents=self.residents,
+            retention=self.retention,
         )
         self.control = Control(
             context.clock,

@@ -22,7 +22,7 @@ from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.indexes import Index, IndexEntry, Indexes, Retained
 from worker_agent.tasks.owner.store.relatives import Relation, Relative
-from worker_agent.tasks.owner.store.rows import LOG, PAGE_ROWS, index_key, log_prefix
+from worker_agent.tasks.owner.store.rows import ARGUMENTS, LOG, PAGE_ROWS, STEPS, index_key, log_prefix
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
@@ -170,6 +170,16 @@ class Retention:
             self._table.delete(home, stage)
             if stage.log_bytes or stage.has_relatives:
                 self.delete_log_page(home, log_prefix(stage).removeprefix(LOG))
+
+    def forget_content(self, home: Home, row: TaskRow) -> None:
+        """Delete the arguments and steps of a task that will not run again. The caller must store `row`."""
+        prefix = log_prefix(row)
+        if not row.task.arguments:
+            home.put(prefix + ARGUMENTS, None)
+        row.task.arguments = "{}"
+        if row.steps:
+            row.steps = 0
+            self.delete_log_page(home, prefix.removeprefix(LOG) + STEPS)
 
     def delete_log_page(self, home: Home, name: str) -> int:
         """Delete a page of the rows under `log/NAME`, and leave a timer for the rest. Return how many."""

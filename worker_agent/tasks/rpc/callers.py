@@ -23,7 +23,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
-from coordinator.common.model.keys import SYSTEM_PREFIX, key_hash
+from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER, key_hash, reserved_user
 from coordinator.common.model.scope import Scope
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
@@ -97,6 +97,8 @@ class Caller(NamedTuple):
             raise InvalidRequest(f"user {submission.user[:40]!r} starts with a reserved prefix; use another name")
         if self.kind != "token":
             return
+        if SYSTEM_USER.fullmatch(submission.user) and not submission.credential.is_webhook:
+            raise reserved_user(submission.user)
         explicit = model.CLASSES.get(submission.priority)
         self.scope.check(submission.user, submission.name, explicit.name if explicit else "")
         submission.priority_max = model.parse_priority(self.scope.priority_max)

@@ -11,6 +11,7 @@ import math
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.errors import Forbidden
+from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner import admission, lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
@@ -19,6 +20,7 @@ from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
+from worker_agent.tasks.owner.retention import Retention
 from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask
@@ -45,6 +47,7 @@ class Endings:
         turns: Turns,
         schedules: Schedules,
         residents: Residents,
+        retention: Retention,
     ) -> None:
         self._context = context
         self._table = table
@@ -57,6 +60,7 @@ class Endings:
         self._turns = turns
         self._schedules = schedules
         self._residents = residents
+        self._retention = retention
 
     def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
         """Store a task that has just reached a final state. `entry` is None unless it is in memory."""
@@ -74,6 +78,9 @@ class Endings:
             self._followers.notify(home, task.id)
             return
 
+        # It has passed on somebody's message or address, and erasing that person would not reach this copy.
+        if SYSTEM_USER.fullmatch(task.user) and task.state not in model.REDRIVABLE_STATES:
+            self._retention.forget_content(home, row)
         if row.has_relatives:
             self._propagation.start(home, row)
         watcher_ids = list(row.watchers)
