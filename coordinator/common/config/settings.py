@@ -290,7 +290,8 @@ class WorkerSettings:
     """Time between asking a run to stop and killing it. At shutdown, open HTTP requests and then app hooks each get
     this long."""
     step_grace_s: Annotated[float, Range(0, 3600)] = 60.0
-    """How long the steps in flight may take after SIGTERM. After Ctrl-C, they get at most `stop_grace_s`."""
+    """How long running tasks get after SIGTERM. In the second half of it, they start no new step. After Ctrl-C, they
+    get at most `stop_grace_s`."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()

@@ -205,7 +205,11 @@ class Executor:
         self._background = [asyncio.create_task(each) for each in loops]
 
     async def drain(self, grace_s: float) -> None:
-        """Start no more steps, and give running ones `grace_s`. Their tasks move elsewhere, which costs no attempt."""
+        """Take no new attempts, and end the running ones within `grace_s`.
+
+        For the first half they go on, so that most turns finish where they are. In the second half they start no new
+        step. The tasks that have not finished move elsewhere, which costs no attempt.
+        """
         self._is_stopping = True
         self._registration.is_stopping = True
         until_s = self._clock.monotonic() + grace_s
@@ -215,6 +219,11 @@ class Executor:
         for _ in range(2):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._streams.flush(), ACK_TIMEOUT_S)
+        await self._wait_for_attempts(until_s - grace_s / 2 - self._clock.monotonic())
+        if self._attempts:
+            _log.info("stopping: the running tasks (%d) start no new step", len(self._attempts))
+        for attempt in self._attempts.values():
+            attempt.leave()
         await self._wait_for_attempts(until_s - self._clock.monotonic())
         for attempt in self._attempts.values():
             attempt.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
@@ -416,9 +425,12 @@ class Executor:
             status = self._status_of(pool, metrics)
             offer = dispatch_pb2.PoolOffer(pool=pool, task_names=names, status=status)
             self._holder.offer(offer, slots=0 if self.is_draining else status.slots, spare=self._quotas.spare_slots)
-        if self.is_draining:
+        if self._entry.is_draining:
             for attempt in self._attempts.values():
                 attempt.leave()
+        elif self._is_stopping:
+            for attempt in self._attempts.values():
+                attempt.wind_down()
         elif self._health == "unhealthy":  # It gets no turns, so its residents must move.
             for attempt in self._attempts.values():
                 if attempt.resident:

@@ -125,6 +125,8 @@ class Waiter:
         self._changed = asyncio.Event()
         self.must_leave = False
         """See `leave`."""
+        self._must_not_idle = False
+        """See `stop_idling`."""
         self._must_yield = False
         """Whether the owner has asked it to let its user's next task run."""
         self._has_committed = False
@@ -153,6 +155,11 @@ class Waiter:
     def leave(self) -> None:
         """Suspend as soon as possible, because its worker or process is going away, or its user is suspended."""
         self.must_leave = True
+        self.stop_idling()
+
+    def stop_idling(self) -> None:
+        """Suspend at a wait or a commit point instead of staying in memory. Steps may still start."""
+        self._must_not_idle = True
         self._wake()
 
     def signal(self, name: str) -> None:
@@ -200,7 +207,7 @@ class Waiter:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(duration_s):
-                    while not (self._must_yield or self.must_leave):
+                    while not (self._must_yield or self._must_not_idle):
                         await self._changed.wait()
         finally:
             self._is_lingering = False
@@ -219,7 +226,7 @@ class Waiter:
         now_ms = self._clock.wall_ms()
         is_commit_point = request.activity == "committed"
         # Suspend even if the wait is over, or a busy loop would never yield. Each attempt gets to commit once first.
-        if is_commit_point and self._has_committed and (self._must_yield or self.must_leave):
+        if is_commit_point and self._has_committed and (self._must_yield or self._must_not_idle):
             return Wakeup(now_ms, [], must_suspend=True)
 
         oldest_by_name = {
@@ -235,7 +242,7 @@ class Waiter:
             return None
         is_sleep = not request.signals and not request.children
         outlasts_stay = stay_s <= 0 or (is_sleep and request.until_unix_ms > now_ms + 1000 * stay_s)
-        if outlasts_stay or self.must_leave or (is_commit_point and self._must_yield):
+        if outlasts_stay or self._must_not_idle or (is_commit_point and self._must_yield):
             return Wakeup(now_ms, [], must_suspend=True)
         return None
 

@@ -44,6 +44,12 @@ async def think(ctx: Context, until: str) -> list[int]:
 
     return [await ctx.step("reply", reply), await ctx.step("next", os.getpid)]
 
+@app.task(attempts_max=1)
+async def toil(ctx: Context, until: str) -> None:
+    await ctx.emit("toiling")
+    while not await ctx.step("look", os.path.exists, until):
+        await ctx.step("rest", asyncio.sleep, 0.2)
+
 @app.task
 async def hash_of(text: str) -> int:
     return hash(text)
@@ -110,8 +116,8 @@ def test_unfinished_tasks_follow_their_name(cluster: LocalCluster) -> None:
     assert client.state.tail("ann", "history", 9) == [b'"running"', b'"queued"', b'"new"', b'"sleeper"']
 
 
-def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: LocalCluster, tmp_path: Path) -> None:
-    """The worker exits as soon as it is recorded. The next process has the same hash seed."""
+def test_sigterm_lets_a_running_turn_finish(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Its next step runs in the same process, but no new task does. The next process has the same hash seed."""
     tasks, flag, worker = cluster.client().tasks, tmp_path / "done", cluster.process("w1")
     hashed = tasks.submit("hash_of", {"text": "a"}).result(WAIT_S)
     task = tasks.submit("think", {"until": str(flag)})
@@ -120,15 +126,33 @@ def test_sigterm_waits_for_the_step_in_flight_and_starts_no_other(cluster: Local
     wait_until(lambda: cluster.client().pools.list()[0].instances[0].excluded_reason == "draining", "it is stopping")
     with pytest.raises(TimedOut):  # This is longer than `stop_grace_s`.
         task.wait(0.5)
+    later = tasks.submit("think", {"until": str(flag)})
     flag.touch()
     assert worker.wait()
     cluster.start(["w1"])
     replied, following = task.result(WAIT_S)
-    assert replied != following
-    assert [each.outcome for each in task.get().attempts] == ["released", "succeeded"]
+    assert replied == following
+    assert [each.outcome for each in task.get().attempts] == ["succeeded"]
+    assert replied not in later.result(WAIT_S)
     assert tasks.submit("hash_of", {"text": "a"}).result(WAIT_S) == hashed
     command = [str(program("clusterctl")), "--config", str(cluster.config_path), "run", "turns:app", "hash_of"]
     assert subprocess.check_output([*command, "--args", '{"text": "a"}'], text=True, timeout=WAIT_S) == f"{hashed}\n"
+
+
+def test_a_turn_that_outlasts_half_of_the_grace_period_moves_between_steps(tmp_path: Path) -> None:
+    """It is not cut off at the end of the period, so no step runs twice."""
+    (tmp_path / "turns.py").write_text(APP)
+    flag = tmp_path / "done"
+    with app_cluster(tmp_path, "turns:app", workers=1, step_grace_s=WAIT_S / 3) as cluster:
+        task = cluster.client().tasks.submit("toil", {"until": str(flag)})
+        next(task.stream(WAIT_S))
+        assert not cluster.stop(["w1"])
+        flag.touch()
+        cluster.start(["w1"])
+        task.result(WAIT_S)
+        stopped, _resumed = task.get().attempts
+        assert stopped.outcome == "released"
+        assert "shutting down" not in stopped.error
 
 
 def test_stopping_a_whole_local_cluster_does_not_wait_for_a_long_step(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -274,6 +274,13 @@ class ExecutorAttempt:
         """Stop the handler and report this outcome, unless it has already ended."""
         self._stop_with(AttemptResult(outcome=outcome, error=reason))
 
+    def wind_down(self) -> None:
+        """Go on to the task's end or its next wait, and stay no longer. A resident has no end, so it leaves now."""
+        if self.resident:
+            self.leave()
+        else:
+            self.waiter.stop_idling()
+
     def leave(self) -> None:
         """Start no new step, and suspend instead of waiting in memory. The task is released once its steps finish."""
         self.waiter.leave()

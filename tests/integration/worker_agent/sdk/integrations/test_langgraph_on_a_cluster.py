@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import TaskFailed
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
@@ -87,7 +86,7 @@ async def fails() -> None:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     directory = tmp_path_factory.mktemp("graphs")
     (directory / "graphs.py").write_text(APP)
-    graces = {"stop_grace_s": 0.1, "step_grace_s": WorkerSettings().step_grace_s}
+    graces = {"stop_grace_s": 0.1, "step_grace_s": WAIT_S / 2}
     with app_cluster(directory, "graphs:app", workers=1, **graces) as running:  # type: ignore[arg-type]
         yield running
 
@@ -120,7 +119,7 @@ def test_sigterm_finishes_the_nodes_in_flight_and_starts_no_other(cluster: Local
     task = client.tasks.submit("parallel", {"path": f"{tmp_path}/"}, user="cy")
     wait_until(lambda: (tmp_path / "a").exists() and (tmp_path / "beside").exists(), "both have started")
     worker.request_stop()
-    wait_until(lambda: client.pools.list()[0].instances[0].excluded_reason == "draining", "it is stopping")
+    wait_until(lambda: "start no new step" in worker.log.read_text(), "half of the grace period is over")
     for name in "ab":
         (tmp_path / f"{name}.done").touch()
     wait_until(lambda: any(step.name.startswith("tool ") for step in task.steps()), "the call is recorded")
