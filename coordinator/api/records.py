@@ -1042,6 +1042,9 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     """How many more workers can fail at once with every shard still accepting writes."""
     copies_min: int = 0
     """The fewest in-sync replicas of any shard."""
+    app_errors: Mapping[str, str] = field(default_factory=dict)
+    """By worker id, why its app cannot start. The errors may quote secrets, so they are empty except for
+    operators."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1687,6 +1690,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """How long ago the earliest request began that has failed or was too slow since the last heartbeat; 0 if none."""
     peer_address: str = ""
     """host:port at which the other workers reach it; empty for a stateless instance."""
+    app_error: str = ""
+    """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import click
@@ -15,6 +15,7 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
+from coordinator.common.model.formatting import format_names
 from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
 
 
@@ -22,6 +23,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
     """Format the status, with the problems first."""
     critical = response.critical_problems
     warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
+    warnings += [paragraph(line, "app error: ") for line in _describe_app_errors(response.app_errors)]
     warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
     warnings += [paragraph(line, "note: ") for line in response.notes]
@@ -62,6 +64,15 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
     return join_lines(*parts)
 
 
+def _describe_app_errors(errors: Mapping[str, str]) -> list[str]:
+    """Return each distinct error with its workers. A role that may not see the errors gets no line."""
+    workers_by_error: dict[str, list[str]] = {}
+    for worker_id, error in sorted(errors.items()):
+        if error:
+            workers_by_error.setdefault(error, []).append(worker_id)
+    return [f"on {format_names(workers)}: {error}" for error, workers in workers_by_error.items()]
+
+
 def survival_text(response: records.GetStatusResponse) -> str:
     """Say how many machines can fail at once without stopping the service, and without losing data."""
     masters, workers, copies = response.master_failures_survived, response.worker_failures_survived, response.copies_min
@@ -86,8 +97,9 @@ def status(session: Session) -> int:
     """Show the cluster's health and a summary of its resources.
 
     Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
-    If there is no leader, shows one master's view with a warning and exits with status 1. Otherwise the status is 0,
-    even with problems; a script should ask `clusterctl wait` or `clusterctl health`.
+    If there is no leader, shows one master's view with a warning and exits with status 1. It also exits with 1 if the
+    app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems; a
+    script should ask `clusterctl wait` or `clusterctl health`.
 
     \b
     Examples:
@@ -110,4 +122,4 @@ def status(session: Session) -> int:
     if pools and pools[0].silent_shards:
         response = replace(response, problems=[*response.problems, describe_incomplete(pools[0].silent_shards)])
     session.show(response, lambda: status_text(response, pools))
-    return exit_status
+    return 1 if response.app_errors else exit_status

@@ -52,6 +52,7 @@ CASES = [
     Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
     Case("budget_nearly_spent", "cluster", "budget_percent", 79, 80, 0, "warning", WARN),
     Case("daemons_starved", "cluster", "daemons_starved", 0, 1, 0.5, "critical", PAGE),
+    Case("app_failing", "cluster", "apps_failing", 0, 1, 0.5, "critical", PAGE),
     Case("budget_spent", "cluster", "budgets_spent", 0, 1, 0.5, "critical", PAGE),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
     Case("dispatcher_unavailable", "pool/gpt", "dispatchers_silent", 0, 1, 1, "critical", PAGE),

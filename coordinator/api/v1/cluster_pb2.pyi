@@ -455,6 +455,26 @@ class GetStatusResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class AppErrorsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LEADER_ID_FIELD_NUMBER: _builtins.int
@@ -480,6 +500,7 @@ class GetStatusResponse(_message.Message):
     MASTER_FAILURES_SURVIVED_FIELD_NUMBER: _builtins.int
     WORKER_FAILURES_SURVIVED_FIELD_NUMBER: _builtins.int
     COPIES_MIN_FIELD_NUMBER: _builtins.int
+    APP_ERRORS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -542,6 +563,10 @@ class GetStatusResponse(_message.Message):
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
 
+    @_builtins.property
+    def app_errors(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By worker id, why its app cannot start. The errors may quote secrets, so they are empty except for operators."""
+
     def __init__(
         self,
         *,
@@ -570,10 +595,11 @@ class GetStatusResponse(_message.Message):
         master_failures_survived: _builtins.int = ...,
         worker_failures_survived: _builtins.int = ...,
         copies_min: _builtins.int = ...,
+        app_errors: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -524,6 +524,7 @@ class NodeMetrics(_message.Message):
     SLOWDOWN_FIELD_NUMBER: _builtins.int
     UNSERVED_MS_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    APP_ERROR_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -568,6 +569,8 @@ class NodeMetrics(_message.Message):
     """How long ago the earliest request began that has failed or was too slow since the last heartbeat; 0 if none."""
     peer_address: _builtins.str
     """host:port at which the other workers reach it; empty for a stateless instance."""
+    app_error: _builtins.str
+    """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
     @_builtins.property
     def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
@@ -628,10 +631,11 @@ class NodeMetrics(_message.Message):
         slowdown: _builtins.float = ...,
         unserved_ms: _builtins.int = ...,
         peer_address: _builtins.str = ...,
+        app_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

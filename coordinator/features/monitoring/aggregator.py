@@ -59,6 +59,7 @@ class _Worker:
     heard_at_s: float = -math.inf
     health: str = ""
     running_tasks: int = 0
+    is_app_failing: bool = False
     sampled_at_s: float = -math.inf
     own: Sample = field(default_factory=Sample)
     by_pool: dict[str, Sample] = field(default_factory=dict)
@@ -107,6 +108,7 @@ class Aggregator:
         """Store a worker's report."""
         worker, metrics = self._workers[node_id], heartbeat.metrics
         worker.heard_at_s, worker.health, worker.running_tasks = now_s, metrics.health, metrics.running_tasks
+        worker.is_app_failing = bool(metrics.app_error)
         if heartbeat.samples:
             samples = _decode(heartbeat.samples)
             worker.sampled_at_s, worker.own = now_s, samples.get(_THIS_NODE, Sample())
@@ -126,6 +128,10 @@ class Aggregator:
         merged = {**self._published.pop(subject, {}), **values}
         if kept := {name: value for name, value in merged.items() if value is not None and math.isfinite(value)}:
             self._published[subject] = kept
+
+    def failing_apps(self) -> list[str]:
+        """Return the ids of the workers whose app cannot start."""
+        return sorted(name for name, worker in self._workers.items() if worker.is_app_failing)
 
     def note(self, subject: Subject, metric: str) -> str:
         """Return the explanation that the largest contributor to a metric has attached to it, or ""."""

@@ -184,6 +184,9 @@ class Monitor:
         capped = {name for name in capped if self.snapshot["node"][name].get("cpu_percent", 0) > 90}
         starved = sorted({*self._master.starved(), *(name for name in capped if name in state.shard_index)})
         cluster["daemons_starved"], self._master_notes["daemons_starved"] = len(starved), format_names(starved)
+        failing = self._aggregator.failing_apps()
+        cluster["apps_failing"] = len(failing)
+        self._master_notes["apps_failing"] = format_names(failing)
         for expires_ms in self.masters.certificates_ms:
             days = (expires_ms - now_ms) / DAY_MS
             cluster["certificate_days_left"] = min(days, cluster.get("certificate_days_left", days))

@@ -179,6 +179,7 @@ METRICS: dict[str, Metric] = {
         ("shards_under_replicated", "", "sum", "Shards that lack an in-sync replica; no data during a restart."),
         ("masters_unavailable", "", "sum", "Masters that do not follow the leader, or do not vote."),
         ("daemons_starved", "", "sum", "Leaders and shard workers that run late, or use up a quota under one core."),
+        ("apps_failing", "", "sum", "Workers whose app cannot be imported, or fails in a startup hook."),
         ("master_cpu_percent", "%", "max", "CPU utilization of the busiest host of a master."),
         ("master_memory_percent", "%", "max", "Memory utilization of the fullest host of a master."),
         ("master_disk_percent", "%", "max", "Space used on the fullest file system of a master's data directory."),

@@ -22,6 +22,8 @@ from coordinator.common.model.codec import (
     shard_to_proto,
 )
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.interceptor import caller_of
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.machine import supported_version
 from coordinator.core.machine.shard_index import shards_naming
@@ -58,8 +60,14 @@ class ClusterReads:
             return await self._status(await self._master.read(request.consistency, context))
 
         if request.consistency == STALE:
-            return await handle_locally()
-        return await self._parts.forwarder.answer(context, handle_locally, "GetStatus", request)
+            response = await handle_locally()
+        else:
+            response = await self._parts.forwarder.answer(context, handle_locally, "GetStatus", request)
+        # A master that has forwarded the call gets the errors, and makes this check of its own caller.
+        caller = caller_of(context)
+        if caller is not None and caller.role not in (Role.OPERATOR, Role.MASTER):
+            response.app_errors.update(dict.fromkeys(response.app_errors, ""))
+        return response
 
     async def _status(self, state: State) -> cluster_pb2.GetStatusResponse:
         raft = self._master.raft
@@ -207,6 +215,7 @@ class ClusterReads:
             if live.heartbeat_age_s is not None:
                 view.heartbeat_age_ms = round(live.heartbeat_age_s * 1_000)
                 view.metrics.CopyFrom(live.metrics)
+                view.metrics.ClearField("app_error")  # Every role may list the workers.
         return view
 
     # Shards and moves

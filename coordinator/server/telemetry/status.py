@@ -94,6 +94,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     )
     response.shards_unavailable = len(unserved)
     _fill_failures_survived(response, state, inputs)
+    response.app_errors.update(_app_errors(inputs))
     response.moves = len(state.moves)
     response.cluster_version = state.cluster_version
     for part in server_parts():
@@ -117,6 +118,23 @@ def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: Stat
     own = (state.nodes[name].min_in_sync for name in summarize_shards(state).holders)
     needed = max(1, state.settings.min_in_sync, *own)
     response.worker_failures_survived = 0 if response.shards_unavailable else max(0, response.copies_min - needed)
+
+
+def _app_errors(inputs: StatusInputs) -> dict[str, str]:
+    """Return the errors by worker id. The last report of a worker that has stopped no longer counts."""
+    running = inputs.connected or frozenset()
+    return {name: each.app_error for name, each in inputs.metrics.items() if each.app_error and name in running}
+
+
+def _app_problems(inputs: StatusInputs) -> list[str]:
+    """Name the workers, but not their errors, because every role can read the problems."""
+    failing = sorted(_app_errors(inputs))
+    if not failing:
+        return []
+    return [
+        f"the app cannot start on {format_names(failing)}, so tasks wait or run elsewhere; no data is affected; "
+        "fix the error, which `clusterctl status` shows to operators, and run `clusterctl reload`"
+    ]
 
 
 def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
@@ -186,6 +204,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
+        *_app_problems(inputs),
         *(problem.text for problem in inputs.diagnosed if problem.is_critical),
     ]
     found = [

@@ -18,6 +18,7 @@ from coordinator.features.monitoring.monitor import Monitor
 
 _IN_STATUS_ALREADY = frozenset(
     {
+        "app_failing",
         "certificate_expiring",
         "instance_starts_failing",
         "masters_unavailable",

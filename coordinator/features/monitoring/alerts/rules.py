@@ -59,6 +59,7 @@ _CAUSES = (
         1,
         "Tasks wait, but the pool has no healthy instance. Start a worker with --app, or see `clusterctl health`.",
         pages=True,
+        inhibited_by=["app_failing"],
     ),
     _rule(
         "provider_unavailable",
@@ -113,6 +114,14 @@ _STARVED = _rule(
     "Daemons are short of CPU. Give them more, or reduce the load; until then, requests and failovers take longer.",
     pages=True,
 )
+_APP_FAILING = _rule(
+    "app_failing",
+    "apps_failing > 0",
+    "cluster",
+    0.5,
+    "The app cannot start. Fix the error that `clusterctl status` shows, and run `clusterctl reload`.",
+    pages=True,
+)
 _TASKS_PAUSED = _rule(
     "tasks_paused",
     "tasks_paused > 0",
@@ -121,7 +130,7 @@ _TASKS_PAUSED = _rule(
     "Tasks are paused, because the code cannot replay them. Roll the deployment back, or use ctx.patched.",
     pages=True,
 )
-CAUSES = (_STARVED.name, _BUDGET_SPENT.name, *_POOL_CAUSES, _TASKS_PAUSED.name)
+CAUSES = (_STARVED.name, _BUDGET_SPENT.name, _APP_FAILING.name, *_POOL_CAUSES, _TASKS_PAUSED.name)
 """Rules that say why work is stuck. The status shows them first, as soon as their condition holds."""
 _SYMPTOMS = (
     # Shorter than the minute over which errors are counted, so that one burst of failed tasks is enough.
@@ -182,6 +191,7 @@ SYMPTOMS = tuple(rule.name for rule in _SYMPTOMS)
 _BUILT_IN = (
     _STARVED,
     _BUDGET_SPENT,
+    _APP_FAILING,
     *_CAUSES,
     _TASKS_PAUSED,
     *_SYMPTOMS,
@@ -265,7 +275,7 @@ _BUILT_IN = (
         1,
         "Too few instances are healthy. See `clusterctl health`.",
         pages=True,
-        inhibited_by=["pool_without_instances"],
+        inhibited_by=["pool_without_instances", _APP_FAILING.name],
     ),
     _rule(
         "instance_starts_failing",
