@@ -8,6 +8,7 @@ import secrets
 import shlex
 import signal
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from coordinator.cli.dev import stop_cluster, stop_signals
 from coordinator.cli.status import survival_text
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, join_address, split_address
+from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.loader import load, master_settings, with_masters, worker_settings
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
@@ -26,12 +28,13 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime.endpoints import own_ip
 from coordinator.common.runtime.files import write_durably
-from coordinator.dev import service
 from coordinator.dev.app import inspect_app
 from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import Machine, MachineCluster, load_config, new_cluster, save_config, with_app
+from coordinator.dev.machine import ENV_NAME, Machine, MachineCluster, load_config, new_cluster, save_config, with_app
 from coordinator.dev.quickstart import READY_TIMEOUT_S, check_not_in_use
+from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
+from coordinator.features.tasks.balancing.pool import SERVING
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
@@ -56,6 +59,13 @@ TOKEN_DAYS = 365
     show_envvar=True,
     help="With --join: a token from `clusterctl nodes tokens create --role master`.",
 )
+@click.option(
+    "--env",
+    "variable_names",
+    multiple=True,
+    metavar="NAME",
+    help="Save this variable of the shell in DIR/worker.env, where the service finds it. Repeatable.",
+)
 @click.option("--install", is_flag=True, help="Install and start it as the systemd service `fleet`, then exit.")
 @pass_session
 def serve(
@@ -65,12 +75,14 @@ def serve(
     host: str | None,
     join: str | None,
     token: str,
+    variable_names: tuple[str, ...],
     install: bool,
 ) -> None:
     """Run a durable cluster on this machine: one master and one worker.
 
     Every write is on disk before it is acknowledged, but one machine has only one copy. All connections use TLS, and
-    HTTP callers need the token in DIR/token. A daemon that crashes is restarted.
+    HTTP callers need the token in DIR/token. A daemon that crashes is restarted. The variables in DIR/worker.env
+    override those of the shell.
 
     With --join, this machine becomes part of a running cluster. Three machines survive the failure of one. Only the
     first start needs these options. See tools/docs/deploy/serve.md.
@@ -78,25 +90,35 @@ def serve(
     \b
     Examples:
       clusterctl serve --app my_agent:app
-      clusterctl serve --install
+      clusterctl serve --install --env OPENAI_API_KEY
       clusterctl serve --join 10.0.0.1:7201 --token TOKEN --install
     """
     check_extra("server", "a cluster")
     if session.config_path or session.addresses:
         raise click.UsageError("serve keeps its own configuration; use --dir instead of --config or --address")
-    if directory is None and os.environ.get("SUDO_USER"):
+    if directory is None and os.environ.get("SUDO_USER") and os.geteuid() == 0:
         raise click.UsageError("under sudo, the default directory would be root's; omit sudo, or name one with --dir")
     if token and not join:
         raise click.UsageError("--token requires --join")
-    if install:
-        service.require_systemd()
+    if install and not has_systemd():
+        raise LocalError("--install needs systemd; have your service manager run this command without --install")
+    shell = dict(os.environ)
+    variables = _pick_variables(shell, variable_names)
     for number in stop_signals():
         signal.signal(number, signal.default_int_handler)
     try:
         directory = (directory or state_directory() / "serve").expanduser().absolute()
-        machine = _prepare(directory, app, host, join, token, install)
+        if (directory / ENV_NAME).exists():
+            # For the app's first import, for overrides of the configuration, and for the master.
+            os.environ.update(read_env_file(directory / ENV_NAME) | variables)
+        machine = _prepare(directory, app=app, host=host, join=join, token=token, install=install)
+        machine.save_variables(variables)
         config = load(machine.config_path)
         with MachineCluster(machine, config) as cluster:
+            # The worker reads the file itself, so that a variable is gone once its line is.
+            worker = cluster.process(machine.worker_id)
+            worker.arguments = ("--env-file", str(machine.env_path))
+            worker.environment = shell
             session.timeout_s = RESTART_DELAY_S
             session.connect([master.grpc_address for master in config.masters], cluster.credentials())
             (_install if install else _run)(machine, cluster, session.client(ClusterClient))
@@ -104,8 +126,16 @@ def serve(
         raise LocalError(str(error)) from None
 
 
+def _pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
+    for name in names:
+        if name not in shell:
+            shown = name.partition("=")[0]  # The value of NAME=VALUE may be a secret.
+            raise click.UsageError(f"--env needs the name of a variable that is set; export {shown}, and pass its name")
+    return {name: shell[name] for name in names}
+
+
 def _prepare(
-    directory: Path, app: str | None, host: str | None, join: str | None, token: str, install: bool
+    directory: Path, *, app: str | None, host: str | None, join: str | None, token: str, install: bool
 ) -> Machine:
     """Create or update the directory. The app and the ports are checked before a cluster is created or changed."""
     address = host or _default_host(join)
@@ -130,7 +160,11 @@ def _prepare(
     # Not at a restart: this import is unconfined, and a broken app must not keep the master down.
     if install or not saved or app != worker_settings(saved, machine.worker_id).app:
         inspect_app(app)
-    check_not_in_use(directory, config, [machine.master_id, machine.worker_id])
+    if not (has_systemd() and Service().is_running(machine)):
+        check_not_in_use(directory, config, [machine.master_id, machine.worker_id])
+    elif not install:
+        advice = f"add --install to replace it, or run `{Service().command('stop')}`"
+        raise LocalError(f"{directory} is in use by the service; {advice}")
     if join and not saved:
         own = master_settings(config, machine.master_id)
         with MachineCluster(machine, config) as cluster:  # It issues the operator's certificate.
@@ -151,14 +185,35 @@ def _default_host(join: str | None) -> str:
 
 
 def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
-    log = service.install(machine.directory)
+    service = Service()
+    service.install(machine)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while not (summary := _summary(machine, cluster, client)):
+        app_error = _app_error(machine, client)
+        if app_error:
+            raise LocalError(
+                f"the service is installed, but its worker reports: {app_error}; the service has none of this shell's "
+                f"variables, so if the app needs one, put it into {machine.env_path}, or repeat this with --env NAME"
+            )
         if time.monotonic() > deadline_s:
-            raise LocalError(f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s; see `{log}`")
+            echo(join_lines(*service.recent_log().splitlines()), err=True)
+            problem = f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s"
+            raise LocalError(f"{problem}; see `{service.log_command}`")
         time.sleep(POLL_S)
-    environment = f"Put its environment variables into {machine.directory / 'worker.env'}."
-    echo(join_lines(summary, "", f"The service starts at boot. For its log, run `{log}`.", environment))
+    advice = [
+        f"The service starts at boot. For its log, run `{service.log_command}`.",
+        f"It has the variables in {machine.env_path}, and none of this shell's.",
+        f"After changing them or your code, run `{service.command('restart')}`.",
+    ]
+    echo(join_lines(summary, "", *advice))
+
+
+def _app_error(machine: Machine, client: ClusterClient) -> str:
+    """Return why this machine's worker cannot start the app, or "" if it can or that is not known yet."""
+    try:
+        return client.status().app_errors.get(machine.worker_id, "")
+    except CoordinatorError:
+        return ""
 
 
 def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
@@ -197,7 +252,9 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     """Describe the cluster once this machine serves the app, and return "" until then. Creates the first token."""
     token, worker = machine.directory / TOKEN_NAME, worker_settings(cluster.config, machine.worker_id)
     try:
-        connected = {view.node.id for view in client.nodes.list().nodes if view.connected and view.metrics.health}
+        # A worker is "starting" until the app's startup hooks have run, and they may yet fail.
+        views = client.nodes.list().nodes
+        connected = {view.node.id for view in views if view.connected and view.metrics.health in SERVING}
         instance, status = client.tasks.catalog().instances.get(worker.id), client.status()
         if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""

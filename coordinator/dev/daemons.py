@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
@@ -60,6 +60,8 @@ class Daemon:
         self.log = log
         self.arguments: tuple[str, ...] = ()
         """Extra arguments for the next start."""
+        self.environment: Mapping[str, str] | None = None
+        """The variables for the next start, or None for those of this process."""
         self.has_own_session = program_name == "coordinator"
         self._program_name = program_name
         self._process: Process | None = None
@@ -96,6 +98,7 @@ class Daemon:
             return subprocess.Popen(
                 self.command,
                 stdin=subprocess.DEVNULL,
+                env=self.environment,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=self.has_own_session,

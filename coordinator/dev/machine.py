@@ -2,17 +2,19 @@
 
 The directory holds `serve.json`, `cluster.toml`, `certificates/` and `data/`. The first names the two daemons and is
 written first, so that a directory with other files is never reused. `cluster.toml` is written last, so an interrupted
-setup is repeated.
+setup is repeated. `worker.env` has the daemons' variables, and is the only file that may be there before the others.
 """
 
 from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from coordinator.common.config.addresses import is_loopback, join_address
+from coordinator.common.config.env_file import with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
@@ -22,17 +24,19 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.settings import TaskSettings
 
 MARKER_NAME = "serve.json"
+ENV_NAME = "worker.env"
 MASTER_PORTS = (7101, 7151, 7201)
 """gRPC, Raft and HTTP."""
 WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
 _HEADER = "# Read at each start. When clusterctl rewrites this file, it keeps your settings, but not your comments.\n\n"
+_ENV_HEADER = "# Variables for the app, as NAME=value. A reload reads them again.\n"
 
 
 class AttachedDaemon(Daemon):
     """A daemon that logs to this process's output. Unlike a file, a terminal or the journal cannot fill the disk."""
 
     def _spawn(self) -> Process:
-        return subprocess.Popen(self.command, stdin=subprocess.DEVNULL, start_new_session=True)
+        return subprocess.Popen(self.command, stdin=subprocess.DEVNULL, env=self.environment, start_new_session=True)
 
 
 class MachineCluster(LocalCluster):
@@ -56,6 +60,7 @@ class Machine:
         """Read the daemons' ids, or derive them from `name` for a new directory. Raises OSError."""
         self.directory = directory
         self.config_path = directory / CONFIG_NAME
+        self.env_path = directory / ENV_NAME
         marker = read_if_exists(directory / MARKER_NAME)
         ids = json.loads(marker) if marker else {"master": f"m{name}", "worker": f"w{name}"}
         self.master_id: str = ids["master"]
@@ -66,6 +71,13 @@ class Machine:
         make_private_directory(self.directory)
         ids = {"master": self.master_id, "worker": self.worker_id}
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
+
+    def save_variables(self, variables: Mapping[str, str]) -> None:
+        """Set variables in `worker.env`. Create the file even for none, because the worker needs it. Raises OSError."""
+        content = read_if_exists(self.env_path)
+        if content is None or variables:
+            text = _ENV_HEADER if content is None else content.decode("utf-8-sig")
+            write_durably(self.env_path, with_variables(text, variables).encode())
 
     def at_host(self, config: ClusterConfig, host: str) -> ClusterConfig:
         """Add this machine's daemons to a configuration, or move them to another address. Raises ConfigError."""
@@ -84,7 +96,7 @@ class Machine:
 
 def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfig | None:
     """Return the saved configuration, or None before the setup is complete. Raises LocalError, ConfigError, OSError."""
-    names = {path.name for path in directory.iterdir()} - {"lost+found"} if directory.exists() else set()
+    names = {path.name for path in directory.iterdir()} - {"lost+found", ENV_NAME} if directory.exists() else set()
     if names and marker_name not in names:
         raise LocalError(f"{directory} is not empty and has no {marker_name}; choose another with --dir")
     # Not `load`: this may be written back, and must not gain environment overrides or absolute paths.

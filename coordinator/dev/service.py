@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import getpass
 import json
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
-from coordinator.dev.daemons import program
+import psutil
+
+from coordinator.dev.daemons import program, running_with
 from coordinator.dev.errors import LocalError
+from coordinator.dev.machine import Machine
 
 NAME = "fleet"
 SYSTEM_UNITS = Path("/etc/systemd/system")
 LINGERING_USERS = Path("/var/lib/systemd/linger")
+MANAGER_TIMEOUT_S = 30.0
+POLL_S = 0.1
+LOG_LINES = 20
 # The reasons for these settings are in tools/deploy/systemd/fleet-worker.service.
 _UNIT = """\
 [Unit]
@@ -26,8 +32,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 WorkingDirectory={app_directory}
-EnvironmentFile=-{directory}/worker.env
-ExecStart={command}
+ExecStart={start}
 Restart=on-failure
 RestartSec=5
 KillMode=mixed
@@ -42,32 +47,90 @@ WantedBy={target}
 """
 
 
-def require_systemd() -> None:
-    """Raise LocalError unless services can be installed here."""
-    if not shutil.which("systemctl"):
-        raise LocalError("--install needs systemd; have your service manager run this command without --install")
+class Service:
+    """The service `fleet` of this account, whether or not it is installed."""
+
+    def __init__(self) -> None:
+        self._is_root = os.geteuid() == 0
+        self._scope = [] if self._is_root else ["--user"]
+        self._environment = dict(os.environ)
+        if not self._is_root:
+            # `sudo -iu` and `su` open no session, so these variables are missing, or are those of another account.
+            self._environment["XDG_RUNTIME_DIR"] = f"/run/user/{os.geteuid()}"
+            self._environment.pop("DBUS_SESSION_BUS_ADDRESS", None)
+
+    @property
+    def log_command(self) -> str:
+        """The shell command that shows the service's log."""
+        return " ".join(["journalctl", *self._scope, "-u", NAME])
+
+    def command(self, verb: str) -> str:
+        """Return the `systemctl` command for a verb, in a form that works in the current shell."""
+        words = ["systemctl", *self._scope, verb, NAME]
+        runtime_directory = self._environment.get("XDG_RUNTIME_DIR")
+        if runtime_directory != os.environ.get("XDG_RUNTIME_DIR"):
+            words.insert(0, f"XDG_RUNTIME_DIR={runtime_directory}")
+        return " ".join(words)
+
+    def is_running(self, machine: Machine) -> bool:
+        """Return whether the service has started the daemons that run from a machine's directory."""
+        try:
+            parents = {str(psutil.Process(process_id).ppid()) for process_id, _ in running_with(machine.config_path)}
+        except psutil.Error:
+            return False
+        return bool(parents) and parents == {self._ask("systemctl", "show", "--value", "--property=MainPID", NAME)}
+
+    def recent_log(self) -> str:
+        """Return the end of the service's log, or "" if this account may not read it."""
+        return self._ask("journalctl", "--quiet", "--output=cat", f"--lines={LOG_LINES}", "-u", NAME)
+
+    def install(self, machine: Machine) -> None:
+        """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError."""
+        unit = _UNIT.format(
+            app_directory=Path.cwd(),
+            start=_clusterctl_line("serve", "--dir", str(machine.directory)),
+            target="multi-user.target" if self._is_root else "default.target",
+        )
+        user_units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user").expanduser()
+        units = SYSTEM_UNITS if self._is_root else user_units
+        units.mkdir(parents=True, exist_ok=True)
+        (units / f"{NAME}.service").write_text(unit.replace("%", "%%"), encoding="utf-8")
+        if not self._is_root:
+            self._start_user_manager()
+        for verb in ("enable", "restart"):  # The first also makes systemd read the unit again.
+            if subprocess.call(["systemctl", *self._scope, verb, NAME], env=self._environment):
+                advice = f"see above and `{self.log_command}`, then repeat this command"
+                raise LocalError(f"`{self.command(verb)}` failed; {advice}")
+
+    def _start_user_manager(self) -> None:
+        """Enable lingering, without which a user's services stop at logout and do not start at boot."""
+        user = psutil.Process().username()
+        if not (LINGERING_USERS / user).exists() and subprocess.call(["loginctl", "enable-linger", user]):
+            advice = f"run `sudo loginctl enable-linger {user}`, then repeat this"
+            raise LocalError(f"cannot start services at boot; {advice}")
+        # For an account that has no session, that starts its systemd, but does not wait for it.
+        deadline_s = time.monotonic() + MANAGER_TIMEOUT_S
+        while not self._ask("systemctl", "show", "--value", "--property=Version"):
+            if time.monotonic() > deadline_s:
+                advice = f"see `systemctl status user@{os.geteuid()}`; on Debian, it needs libpam-systemd"
+                raise LocalError(f"the systemd of account {user} did not start in {MANAGER_TIMEOUT_S:g} s; {advice}")
+            time.sleep(POLL_S)
+
+    def _ask(self, tool: str, *arguments: str) -> str:
+        """Return the output of one of systemd's tools, or "" if it fails."""
+        if not shutil.which(tool):
+            return ""
+        command = [tool, *self._scope, *arguments]
+        done = subprocess.run(command, env=self._environment, capture_output=True, errors="replace", check=False)
+        return "" if done.returncode else done.stdout.strip()
 
 
-def install(directory: Path) -> str:
-    """Install and start the service, and return the command that shows its log. Raises LocalError or OSError."""
-    is_root = os.geteuid() == 0
-    scope = [] if is_root else ["--user"]
-    units = SYSTEM_UNITS if is_root else Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user")
-    arguments = (str(program("clusterctl")), "serve", "--dir", str(directory).replace("$", "$$"))
-    unit = _UNIT.format(
-        app_directory=Path.cwd(),
-        directory=directory,
-        command=" ".join(json.dumps(argument, ensure_ascii=False) for argument in arguments),
-        target="multi-user.target" if is_root else "default.target",
-    )
-    units.expanduser().mkdir(parents=True, exist_ok=True)
-    (units.expanduser() / f"{NAME}.service").write_text(unit.replace("%", "%%"), encoding="utf-8")
-    log = " ".join(["journalctl", *scope, "-u", NAME])
-    # Without lingering, a user's services stop at logout and do not start at boot.
-    user = getpass.getuser()
-    if not (is_root or (LINGERING_USERS / user).exists()) and subprocess.call(["loginctl", "enable-linger", user]):
-        raise LocalError(f"cannot start services at boot; run `sudo loginctl enable-linger {user}`, then repeat this")
-    for command in (["systemctl", *scope, verb, NAME] for verb in ("enable", "restart")):
-        if subprocess.call(command):
-            raise LocalError(f"`{' '.join(command)}` failed; see above and `{log}`, then repeat this command")
-    return log
+def has_systemd() -> bool:
+    """Return whether services can be installed here."""
+    return shutil.which("systemctl") is not None
+
+
+def _clusterctl_line(*arguments: str) -> str:
+    """Quote a command for a unit. systemd expands `$` in the arguments, but not in the program's path."""
+    words = [str(program("clusterctl")), *(argument.replace("$", "$$") for argument in arguments)]
+    return " ".join(json.dumps(word, ensure_ascii=False) for word in words)

@@ -42,6 +42,17 @@ def read_env_file(path: Path) -> dict[str, str]:
     return variables
 
 
+def with_variables(text: str, variables: Mapping[str, str]) -> str:
+    """Return a file's text with these variables set. The other lines stay as they are."""
+    bindings = parse_stream(io.StringIO(text))
+    kept = "".join(binding.original.string for binding in bindings if binding.key not in variables)
+    lines = [kept.removesuffix("\n")] if kept else []
+    for name, value in variables.items():
+        escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\r", "\\r").replace("\n", "\\n")
+        lines.append(f'{name}="{escaped}"')
+    return "".join(f"{line}\n" for line in lines)
+
+
 class EnvironmentFile:
     """A file whose variables override a process's own, and that can be read again after an edit."""
 

@@ -17,6 +17,7 @@ from coordinator.client import connect
 from coordinator.common.config.loader import load
 from coordinator.dev import service
 from coordinator.dev.errors import LocalError
+from coordinator.dev.machine import Machine
 from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts
 from tests.support.waiting import wait_until
@@ -77,6 +78,23 @@ def test_a_broken_app_leaves_the_master_up(machine: Served) -> None:
     machine.wait_serving()
 
 
+def test_the_app_gets_the_variables_of_worker_env(machine: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The file may be there before the first start, and --env adds to it. Neither value is printed."""
+    source = "import os\nos.environ['FROM_FILE'], os.environ['FROM_SHELL']\nfrom worker_agent.examples.agent import app"
+    (machine.directory.parent / "mine.py").write_text(source)
+    machine.directory.mkdir()
+    (machine.directory / "worker.env").write_text("FROM_FILE=hush-1\n")
+    with monkeypatch.context() as shell:
+        shell.setenv("FROM_SHELL", "hush-2")
+        machine.start("--app", "mine:app", "--host", machine.host, "--env", "FROM_SHELL")
+    machine.wait_serving()
+    assert machine.stop() == 0
+    machine.start()
+    machine.wait_serving()
+    assert machine.chat("ann", "first")[0] == 200
+    assert "hush" not in machine.log.read_text()
+
+
 def test_the_last_machine_can_move_and_grow_again(tmp_path: Path) -> None:
     """After the other master was removed, --host changes the address, and later masters learn the new one."""
     old, new, other = loopback_hosts(3)
@@ -123,8 +141,8 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     with monkeypatch.context() as patch:
-        patch.setattr(subprocess, "call", lambda command: "restart" in command)
+        patch.setattr(subprocess, "call", lambda command, env: "restart" in command)
         with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
-            service.install(tmp_path / "50% of $HOME")
+            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"))
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr

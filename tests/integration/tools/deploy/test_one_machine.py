@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
+import sysconfig
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -17,6 +20,16 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(INSTALL_S)]
 
 CONFIG = "export CLUSTER_CONFIG=~/.local/state/coordinator/serve/cluster.toml"
 CHAT = """clusterctl tasks submit chat --user ann --args '{"message": "again"}' --wait"""
+_APP_WITH_A_VARIABLE = """import os
+from worker_agent import App
+
+app = App()
+GREETING = os.environ["GREETING"]
+
+@app.task
+async def greet() -> str:
+    return GREETING
+"""
 _PREPARE = """
 ip route add default dev host0
 id {user} || useradd -m -g users -s /bin/bash {user}
@@ -99,3 +112,40 @@ def test_the_guide_under_systemd(network: Network) -> None:
     first.run(f"{CONFIG}\n" + block("deploy/serve.md", "Remove a machine"))
     third.host.run("! pgrep -fu ann 'clusterctl [s]erve|worker-[a]gent'")
     check_chat()
+
+
+def test_an_app_with_variables_under_sudo(network: Network) -> None:
+    """An account without a session installs an app that needs a variable, reloads it, and moves to a new Python."""
+    host = Account(network, "fourth", "ann", "libpam-systemd polkitd").host
+    host.write("/home/ann/mine.py", _APP_WITH_A_VARIABLE)
+    host.run("chmod 644 /home/ann/mine.py")
+
+    def as_ann(script: str, status: int = 0) -> str:
+        host.write("/srv/script", f"set -a; . /etc/environment; set +a; {CONFIG}\n{script}")
+        return host.run("chmod 644 /srv/script; sudo -iu ann bash -e /srv/script", status)
+
+    failure = as_ann("GREETING=hush clusterctl serve --app mine:app --install", 1)
+    assert "mine.py:5: KeyError: 'GREETING'" in failure
+    assert "--env NAME" in failure
+    said = as_ann("GREETING=hush clusterctl serve --install --env GREETING")
+    assert "XDG_RUNTIME_DIR=/run/user/" in said
+    greet = "clusterctl tasks submit greet --wait"
+    assert "hush" in as_ann(greet)
+    assert "in use by the service" in as_ann("clusterctl serve", 1)
+
+    systemctl = "XDG_RUNTIME_DIR=/run/user/$(id -u) systemctl --user"
+    # A new virtual environment, with the packages of this one.
+    packages = sysconfig.get_path("purelib")
+    scripts = Path(sys.executable).parent
+    as_ann(
+        f"{sys.executable} -m venv --without-pip new\n"
+        f"echo 'import site; site.addsitedir(\"{packages}\")' > $(echo new/lib/*/site-packages)/a.pth\n"
+        "for name in clusterctl coordinator worker-agent; do\n"
+        f'    (echo "#!$PWD/new/bin/python"; tail -n +2 {scripts}/$name) > new/bin/$name; chmod +x new/bin/$name\n'
+        "done\n"
+        "PATH=$PWD/new/bin:$PATH\n" + block("deploy/serve.md", "Upgrade Fleet Coordinator")
+    )
+    assert "/home/ann/new/bin/clusterctl" in as_ann(f"{systemctl} show -p ExecStart fleet")
+    host.run("pgrep -f '/home/ann/new/bin/worker-[a]gent'")
+    assert "hush" in as_ann(greet)
+    assert "hush" not in host.run("journalctl _SYSTEMD_USER_UNIT=fleet.service")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import compileall
 import shutil
-import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +16,7 @@ from coordinator.dev.daemons import Daemon
 from coordinator.dev.quickstart import wait_serving
 from tests.integration.tools.deploy.load import running_load
 from tests.support.cluster import Cluster
+from tests.support.old_sources import extract_sources
 from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT
 
@@ -31,14 +30,7 @@ PREVIOUS_CLUSTER_VERSION = 2
 @pytest.fixture
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The sources of the earlier commit."""
-    directory = tmp_path_factory.mktemp("previous")
-    try:
-        archive = subprocess.check_output(["git", "archive", BASELINE, "coordinator", "worker_agent"], cwd=ROOT)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"this checkout lacks commit {BASELINE}; use a git clone with full history")
-    subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
-    compileall.compile_dir(directory, quiet=1)  # Otherwise all six daemons do it at the same time.
-    return directory
+    return extract_sources(BASELINE, tmp_path_factory.mktemp("previous"))
 
 
 def production(config: ClusterConfig) -> ClusterConfig:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.common.config.env_file import EnvironmentFile, read_env_file
+from coordinator.common.config.env_file import EnvironmentFile, read_env_file, with_variables
 from coordinator.common.model.errors import ConfigError
 
 
@@ -23,6 +23,15 @@ def test_a_bad_line_is_named_but_not_quoted(tmp_path: Path, line: str) -> None:
     with pytest.raises(ConfigError, match="line 4: expected NAME=value") as raised:
         read_env_file(path)
     assert "sk-secret" not in str(raised.value)
+
+
+def test_a_variable_that_is_set_comes_back_equal(tmp_path: Path) -> None:
+    """Its old value goes, and the other lines stay."""
+    path = tmp_path / "worker.env"
+    value = "a'b\"c\\n\\\r\n$d #é"
+    path.write_text(with_variables("# note\nKEY=old\nOTHER=1", {"KEY": value}), encoding="utf-8")
+    assert read_env_file(path) == {"KEY": value, "OTHER": "1"}
+    assert path.read_text(encoding="utf-8").startswith("# note\nOTHER=1\n")
 
 
 def test_reading_again_follows_the_file(tmp_path: Path) -> None:

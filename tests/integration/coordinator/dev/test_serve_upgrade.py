@@ -1,0 +1,85 @@
+"""An upgrade of the package under `clusterctl serve`, from an earlier commit."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from coordinator.client import connect
+from tests.support.old_sources import extract_sources
+from tests.support.servers.scripted_model import scripted_model
+from tests.support.serving import Served, loopback_hosts
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")]
+
+BASELINE = "0ecb082a"
+"""The earlier commit. Replace it with the tag of the last release once there is one."""
+APP = """
+import secrets
+from worker_agent import App, Context
+
+app = App()
+
+@app.task(serial="thread")
+async def chat(ctx: Context, message: str) -> str:
+    reply = await ctx.llm.chat(message)
+    if message == "book it":
+        await ctx.wait_for("booking")
+    return reply.text
+
+@app.task
+async def order(ctx: Context) -> dict:
+    receipt = await ctx.step("charge", lambda: {"id": secrets.token_hex(), "cents": [250]})
+    await ctx.emit(receipt["id"])
+    await ctx.wait_for("approval")
+    await ctx.state.append("orders", receipt["id"])
+    return receipt
+
+@app.task
+async def remember(ctx: Context, note: str) -> None:
+    await ctx.state.append("orders", note)
+"""
+
+
+def test_waiting_tasks_threads_and_state_outlast_an_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new code starts on the old directory. No step or model call is repeated, and the token stays valid."""
+    (tmp_path / "previous").mkdir()
+    previous = extract_sources(BASELINE, tmp_path / "previous")
+    (tmp_path / "shop.py").write_text(APP)
+    (host,) = loopback_hosts(1)
+    old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={previous}"])
+    new = Served(tmp_path / "one", host)
+    with scripted_model() as model:
+        for name, value in model.environment.items():
+            monkeypatch.setenv(name, value)
+        try:
+            old.start("--app", "shop:app", "--host", host)
+            old.wait_serving()
+            assert not (old.directory / "worker.env").exists(), "the new code has run"
+            with connect(config=old.config) as client:
+                client.tasks.submit("remember", {"note": "first"}, user="ann").result(WAIT_S)
+                order = client.tasks.submit("order", user="ann")
+                client.threads.post("chat", "hi", user="ann", thread="trip").result(WAIT_S)
+                booking = client.threads.post("chat", "book it", user="ann", thread="trip")
+                wait_until(lambda: order.get().wait.signals and booking.get().wait.signals, "both tasks wait")
+                receipt_id = next(order.stream(WAIT_S))
+
+                assert old.stop() == 0
+                new.start()
+                new.wait_serving()
+
+                order.signal("approval", True)
+                booking.signal("booking", True)
+                assert order.result(WAIT_S) == {"id": receipt_id, "cents": [250]}
+                assert booking.result(WAIT_S) == "2: book it"
+                assert client.threads.post("chat", "thanks", user="ann", thread="trip").result(WAIT_S) == "3: thanks"
+                assert len(model.requests) == 3
+                assert client.state.tail("ann", "orders", 9) == [b'"first"', f'"{receipt_id}"'.encode()]
+                assert new.chat("bob", "hi")[0] == 200
+                assert not client.status().critical_problems
+        finally:
+            old.kill()
+            new.kill()
