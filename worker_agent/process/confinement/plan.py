@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
@@ -20,6 +20,7 @@ from worker_agent.process.restrictions.paths import is_within, outermost, withou
 from worker_agent.process.temporary import reset_prefix
 
 UNCONFINED = "handlers and cron jobs can read and change the worker's keys, data, configuration, memory and environment"
+MOUNTS = ("--confine", "mounts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,13 @@ class Confinement:
     """How the path of each handler process's temporary directory starts."""
     secrets: tuple[str, ...] = ()
     """The paths that sandboxes hide, even if the processes here are not confined."""
+
+    def protecting_app(self, app: str, directory: str) -> Confinement:
+        """Return a confinement that also covers the app's files where a later deployment has put them. Blocks."""
+        if self.options[-2:] != MOUNTS:
+            return self
+        read_only = _repeat("--read-only", policy.app_sources(app, directory))
+        return replace(self, options=(*read_only, *self.options))
 
     def wrap(self, command: Sequence[str]) -> list[str]:
         """Return a command line that runs `command` confined."""
@@ -79,7 +87,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
 
     # Landlock alone does not cover sockets, and would protect the app's files only by freezing their directory.
     with_mounts = [*options, *_repeat("--hide", policy.service_sockets())]
-    with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), "--confine", "mounts"]
+    with_mounts += [*_repeat("--read-only", policy.app_sources(settings.app)), *MOUNTS]
     # Only an attempt shows whether mounts work: some systems allow the namespace, and then refuse them.
     mount_problem = _try(with_mounts)
     gaps = find_gaps(kernel.landlock_abi(), mount_problem)

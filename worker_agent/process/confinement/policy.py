@@ -169,9 +169,9 @@ def _reserve(entry: str) -> None:
         os.makedirs(entry, exist_ok=True)
 
 
-def app_sources(app: str) -> list[str]:
+def app_sources(app: str, directory: str = ".") -> list[str]:
     """Return the files that importing the app's module runs first. Other files beside them may be the app's data."""
     names = app.partition(":")[0].split(".")
-    stems = [os.path.join(root, *names[:end]) for root in (".", *sys.path) for end in range(1, len(names) + 1)]
+    stems = [os.path.join(root, *names[:end]) for root in (directory, *sys.path) for end in range(1, len(names) + 1)]
     files = [os.path.abspath(stem + suffix) for stem in stems for suffix in (".py", "/__init__.py")]
     return list(filter(os.path.isfile, dict.fromkeys(files))) if app else []

@@ -510,8 +510,9 @@ class HandlerProcess:
             ENDPOINT_VARIABLE: f"{port}:{self._token}",
             "PYTHONHASHSEED": str(self._sdk.hash_seed),  # A replay must iterate over a set in the same order.
         }
-        confined = self._confinement.wrap(command)
-        child = await RunProcess.start(confined, environment, run_id, self, directory=self.environment.directory)
+        directory = self.environment.directory
+        confinement = await in_thread(self._confinement.protecting_app, self._settings.app, directory)
+        child = await RunProcess.start(confinement.wrap(command), environment, run_id, self, directory=directory)
         _prefer_to_kill(child.process_id)
         return child
 

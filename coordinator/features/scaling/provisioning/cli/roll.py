@@ -16,7 +16,7 @@ def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iter
     """Yield a line for each step. Raises DefiniteError if the pool is not managed, or a new instance is unhealthy."""
     old = {row.id for row in instances.list().instances if row.pool == pool and row.phase != "stopping"}
     if not old:
-        raise DefiniteError(f"pool {pool!r} has no managed instances; restart its workers one at a time instead")
+        raise DefiniteError(f"pool {pool!r} has no managed instances; use `clusterctl reload` instead")
     replaced, new = "", set[str]()
     while True:
         listing = instances.list()
@@ -50,5 +50,5 @@ def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iter
             yield f"replacing {replaced}"
         time.sleep(POLL_S)
     for name in sorted(offers.keys() - rows.keys() - old):
-        yield f"{name} is not managed, and serves version {offers[name].app_version} until you restart it"
+        yield f"{name} is not managed, and serves version {offers[name].app_version} until you reload it"
     yield f"replaced all {len(old)} managed instances of pool {pool}"

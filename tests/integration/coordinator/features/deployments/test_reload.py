@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import httpx
 import psutil
@@ -30,6 +31,14 @@ from tests.support.waiting import WAIT_S, wait_until
 SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
 TWO = SOURCE.replace('"one"', '"two"')
 HANGING_HOOK = "\n@app.on_startup\nasync def hang():\n    await until_exists({gate!r})\n"
+WORKERS: dict[str, dict[str, Any]] = {
+    "w1": {"app": "shop:app"},
+    "w2": {"app": "shop:app", "stateless": True},
+    "w3": {"app": "shop:app"},
+    "w4": {"app": ""},
+}
+
+with_fleet = pytest.mark.parametrize("started", ["fleet"], indirect=True)
 
 
 class Site:
@@ -97,21 +106,29 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """It has one worker, unless a test is marked `with_fleet`."""
+    is_fleet = hasattr(request, "param")
+    if is_fleet:
+        request.getfixturevalue("bubblewrap")
+
     def configure(config: ClusterConfig) -> ClusterConfig:
         return replace(
             config,
             placement=replace(config.placement, shards=4, replicas=1),
             tasks=replace(config.tasks, backoff_s=0.05),
-            worker=replace(config.worker, app="shop:app"),
-            workers=tuple(replace(worker, app="shop:app") for worker in config.workers),
+            workers=tuple(replace(worker, **WORKERS[worker.id]) for worker in config.workers),
         )
 
     site = Site(tmp_path_factory.mktemp("site"))
     site.write()
     site.is_original = True
-    with Cluster(site.directory / "cluster", masters=1, workers=1, change=configure) as site.cluster:
-        site.cluster.process("w1").arguments = ("--env-file", str(site.env_file))
+    workers = len(WORKERS) if is_fleet else 1
+    with Cluster(site.directory / "cluster", masters=1, workers=workers, change=configure) as site.cluster:
+        for worker_id in site.cluster.worker_ids:
+            site.cluster.process(worker_id).arguments = ("--env-file", str(site.env_file))
+        if is_fleet:  # Unlike w2, it has a shard worker's certificate.
+            site.cluster.process("w3").arguments += ("--stateless",)
         with pytest.MonkeyPatch.context() as patch:
             patch.chdir(site.current)
             patch.setenv("PWD", str(site.current))
@@ -282,6 +299,26 @@ def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) 
 
 
 @pytest.mark.full
+@with_fleet
+def test_workers_reload_in_turn_until_one_fails(site: Site) -> None:
+    """One without an app is left out, unless it is named."""
+
+    def versions() -> list[str]:
+        return [site.client.deployments.get(worker_id).version for worker_id in ("w1", "w2", "w3")]
+
+    old = versions()[0]
+    site.write(SOURCE + "import psutil\nassert 'w2' not in psutil.Process().parent().cmdline()")
+    status, said = site.reload()
+    assert (status, "stopped at w2; reloaded: w1; not tried: w3" in said) == (1, True), said
+    assert [version == old for version in versions()] == [False, True, True]
+    assert "reloaded all 3 workers" in site.deploy(TWO)
+    assert len({old, *versions()}) == 2
+    assert "w4 runs no app" in site.reload("w1", "w4")[1]
+    assert "there is no worker 'w9'" in site.reload("w9")[1]
+
+
+@pytest.mark.full
+@with_fleet
 def test_a_resident_keeps_the_old_code_while_that_can_serve_it(site: Site) -> None:
     """It moves when the grace period ends, or for a turn of a task that the old code lacks."""
     assert site.call("visit", "ann") == site.call("visit", "bob") == "one"
@@ -289,9 +326,19 @@ def test_a_resident_keeps_the_old_code_while_that_can_serve_it(site: Site) -> No
     assert (site.call("visit", "ann"), site.call("visit", "cy")) == ("one", "two")
     assert site.call("revisit", "bob") == "two"
     site.deploy(TWO, "--grace", "0")
-    wait_until(lambda: site.client.deployments.get("w1").outdated_attempts == 0, "the residents have left")
+    deployments = site.client.deployments
+    wait_until(lambda: not any(deployments.get(each).outdated_attempts for each in WORKERS), "the residents have left")
     assert site.call("visit", "ann") == "two"
     site.wait_for_old_processes_to_end()
+
+
+@pytest.mark.full
+def test_a_handler_cannot_change_the_new_release(site: Site) -> None:
+    gaps = site.client.nodes.list().nodes[0].metrics.confinement_gaps
+    if any("mount namespaces" in gap or "Landlock" in gap for gap in gaps):
+        pytest.skip("needs mount namespaces")
+    site.deploy(SOURCE + "\n@app.task\ndef may_write():\n    return os.access(__file__, os.W_OK)")
+    assert site.call("may_write") is False
 
 
 @pytest.mark.full

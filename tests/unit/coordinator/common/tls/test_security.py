@@ -16,6 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from coordinator.api.v1 import (
     access_pb2,
     alert_pb2,
+    app_pb2,
     backup_pb2,
     blob_pb2,
     bottleneck_pb2,
@@ -197,6 +198,7 @@ def services() -> list[ServiceDescriptor]:
     modules = (
         *own,
         access_pb2,
+        app_pb2,
         keys_pb2,
         link_pb2,
         backup_pb2,
@@ -243,6 +245,8 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
         for role in Role:
             if "ScheduleService" in method:
                 expected = role is not Role.READER
+            elif "AppService" in method:
+                expected = role is Role.OPERATOR
             elif name == "ListStoredBlobs" or "UserService" in method:
                 expected = role in (Role.OPERATOR, Role.SERVICE)
             elif "BlobService" in method:

@@ -260,6 +260,18 @@ def test_the_retry_of_a_paused_task_is_asked_to_make_way(fleet: Fleet, rival: st
     assert fleet.assigned[0].news.must_yield
 
 
+def test_a_reload_resumes_a_paused_task_even_on_the_same_version(fleet: Fleet) -> None:
+    """It may have restored a library or a variable. Another change of the status does not count."""
+    fleet.attach(app_version="same")
+    task = fleet.submit()
+    fleet.finish("PAUSED")
+    fleet.attach(app_version="same", cpu_percent=50)
+    assert not fleet.assigned
+    fleet.attach(app_version="same", reloads=1)
+    assert fleet.finish("PAUSED") == task
+    assert not fleet.assigned
+
+
 def test_a_paused_task_tries_each_version_once(fleet: Fleet) -> None:
     """It then backs off, and does not bounce between them."""
     for name in ("w1", "w2", "w3"):

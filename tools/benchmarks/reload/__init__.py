@@ -1,0 +1,1 @@
+"""What users notice of `clusterctl reload`, and how long it takes."""
