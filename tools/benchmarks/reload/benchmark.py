@@ -78,7 +78,8 @@ def run(emit: Emit, waiting_tasks: int = 10_000, reloads: int = 5) -> None:
     """Reload under load, without and with waiting tasks."""
 
     def configure(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, workers=tuple(replace(each, app=f"{MODULE}:app") for each in config.workers))
+        workers = tuple(replace(each, app=f"{MODULE}:app") for each in config.workers)
+        return replace(config, placement=replace(config.placement, replicas=1), workers=workers)
 
     with (
         tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory,

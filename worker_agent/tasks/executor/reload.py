@@ -20,11 +20,12 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.common.model.errors import ConfigError, CoordinatorError, RefusalReason, Refused
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.tasks.executor.candidate import Candidate
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.process import LoadedApp
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.source import AppSource
-from worker_agent.tasks.executor.supervisor import Candidate, Supervisor
+from worker_agent.tasks.executor.supervisor import Supervisor
 
 WARM_UP_DELAY_S = 1.0
 """Keeps the next spare process from competing with the first call after a reload."""
