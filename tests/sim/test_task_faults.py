@@ -144,6 +144,20 @@ def test_no_slot_stays_idle_while_a_task_is_ready(world: World, fault: str) -> N
     assert busy_share(world, 5) > 0.95
 
 
+def test_long_tasks_leave_slots_for_users_who_have_nothing_running() -> None:
+    """Two users' backlogs keep four fifths busy, and anybody else starts at once."""
+    with World(0, slots=10, outputs_per_step=1).running() as world:
+        world.run_for(0.1)
+        for worker in ("w0", "w1"):
+            submit(world, users_of(world, worker)[0], count=60, step_s=4)
+        for worker in [*world.workers] * 3:
+            world.run_for(1)
+            assert 15 <= sum(each.holder.pools[POOL].busy for each in world.instances.values()) <= 18
+            (newcomer,) = submit(world, users_of(world, worker, 2)[1], step_s=0.1)
+            world.run_for(0.05)
+            assert newcomer in world.starts
+
+
 def test_reserved_slots_are_kept_for_urgent_tasks() -> None:
     """The backlogs of all workers together leave the reserved slots free, and P0 tasks start in them at once."""
     with World(0, reserved_slots=2).running() as world:

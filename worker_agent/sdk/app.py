@@ -378,7 +378,8 @@ class App:
 
         Args:
             name: The pool's name, as in `@app.task(pool=...)`.
-            slots: Concurrent tasks. Default: 10, or enough for two batches per process.
+            slots: Concurrent tasks, of which a fifth are kept for users who have nothing running. Default: 10, or
+                enough for two batches per process.
             processes: Handler processes for this pool alone. By default, all pools share one process.
 
         Raises:

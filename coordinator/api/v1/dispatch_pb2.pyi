@@ -294,7 +294,7 @@ class PoolLoad(_message.Message):
     UNRESERVED_FIELD_NUMBER: _builtins.int
     BUSY_FIELD_NUMBER: _builtins.int
     ASSIGNMENTS_FIELD_NUMBER: _builtins.int
-    IS_SHARED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     free: _builtins.int
@@ -305,8 +305,8 @@ class PoolLoad(_message.Message):
     """Slots in use, for any dispatcher."""
     assignments: _builtins.int
     """The assignments in this pool that it has received on this stream. Later ones are not counted above."""
-    is_shared: _builtins.bool
-    """It has run tasks of several users lately."""
+    kept: _builtins.int
+    """Those of the unreserved slots that are kept for users who have nothing running."""
     def __init__(
         self,
         *,
@@ -315,11 +315,11 @@ class PoolLoad(_message.Message):
         unreserved: _builtins.int = ...,
         busy: _builtins.int = ...,
         assignments: _builtins.int = ...,
-        is_shared: _builtins.bool = ...,
+        kept: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "busy", b"busy", "free", b"free", "is_shared", b"is_shared", "pool", b"pool", "unreserved", b"unreserved"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignments", b"assignments", "busy", b"busy", "free", b"free", "kept", b"kept", "pool", b"pool", "unreserved", b"unreserved"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -983,6 +983,8 @@ class PoolDemand(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     IS_OVERDUE_FIELD_NUMBER: _builtins.int
     RESERVED_SLOTS_FIELD_NUMBER: _builtins.int
+    FIRST_PRIORITY_FIELD_NUMBER: _builtins.int
+    FIRST_TASKS_FIELD_NUMBER: _builtins.int
     pool: _builtins.str
     """The pool."""
     priority: _catalog_pb2.TaskPriority.ValueType
@@ -995,6 +997,10 @@ class PoolDemand(_message.Message):
     """Some of the waiting tasks are past their SLA."""
     reserved_slots: _builtins.int
     """This instance's part of the pool's `reserved_slots`."""
+    first_priority: _catalog_pb2.TaskPriority.ValueType
+    """The most urgent class that has tasks which may use the kept slots; unspecified for none."""
+    first_tasks: _builtins.int
+    """How many such tasks it has, up to a small number. It includes assignments that are on their way."""
     def __init__(
         self,
         *,
@@ -1004,10 +1010,12 @@ class PoolDemand(_message.Message):
         tasks: _builtins.int = ...,
         is_overdue: _builtins.bool = ...,
         reserved_slots: _builtins.int = ...,
+        first_priority: _catalog_pb2.TaskPriority.ValueType = ...,
+        first_tasks: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_overdue", b"is_overdue", "pool", b"pool", "priority", b"priority", "reserved_slots", b"reserved_slots", "tasks", b"tasks", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_priority", b"first_priority", "first_tasks", b"first_tasks", "is_overdue", b"is_overdue", "pool", b"pool", "priority", b"priority", "reserved_slots", b"reserved_slots", "tasks", b"tasks", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1122,6 +1130,7 @@ class TaskAssignment(_message.Message):
     RESIDENT_MEMORY_MB_FIELD_NUMBER: _builtins.int
     IS_RELEASED_FIELD_NUMBER: _builtins.int
     RESIDENT_ATTEMPT_ID_FIELD_NUMBER: _builtins.int
+    IS_ADDITIONAL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -1174,6 +1183,8 @@ class TaskAssignment(_message.Message):
     """For a resident's task: see ResidentRow."""
     resident_attempt_id: _builtins.int
     """For a turn of a resident: the attempt whose handler process it must share."""
+    is_additional: _builtins.bool
+    """Its user already has a task running in this pool, so it may not use a kept slot. Never set for P0."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
@@ -1218,10 +1229,11 @@ class TaskAssignment(_message.Message):
         resident_memory_mb: _builtins.int = ...,
         is_released: _builtins.bool = ...,
         resident_attempt_id: _builtins.int = ...,
+        is_additional: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from worker_agent import App, Context, PermanentError
 
-SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "batch": 8}
+SLOTS = {"single": 1, "wide": 3, "reserved": 2, "paced": 2, "small": 1, "batch": 8, "ten": 10}
 """Per instance."""
 
 app = App()

@@ -28,6 +28,7 @@ from worker_agent.quotas.ledger import Ledger
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher
+from worker_agent.tasks.executor.slots import Slots
 
 USERS = 50
 LOAD = 1.1
@@ -87,7 +88,10 @@ class QuotaSimulation:
         offer = dispatch_pb2.PoolOffer(pool="gpt", task_names=["chat"], status=status)
         self._pool.set_offer(self._dispatcher.instance("w1"), offer)
         self._load = self._pool.routing.offers["w1"].load
-        self._occupy(0)
+        self._instance = Slots[str](rng)
+        self._instance.slots = self.slots
+        self._assignments: dict[str, dispatch_pb2.TaskAssignment] = {}
+        self._report_load()
         for task_id, request in self._requests.items():
             user = "heavy" if rng.random() < 0.5 else f"user{rng.randrange(USERS - 1)}"
             self._after(request.at_s, partial(self._submit, task_id, user))
@@ -118,14 +122,21 @@ class QuotaSimulation:
         self._pool.on_submitted(entry)
         self._pool.release(entry)
 
-    def _occupy(self, change: int) -> None:
-        self._load.busy += change
-        self._load.free = self._load.unreserved = self.slots - self._load.busy
+    def _report_load(self) -> None:
+        free = self._instance.free_for(None)
+        self._load.busy = self._instance.busy
+        self._load.free = free.total
+        self._load.unreserved = free.unreserved
+        self._load.kept = free.unreserved - free.additional
 
     def start(self, entry: QueueEntry, instance_id: str) -> None:
         """Run an attempt, which first asks the ledger."""
+        is_additional = self._pool.limits.is_additional(entry)
+        assignment = dispatch_pb2.TaskAssignment(user=entry.user, priority=entry.priority, is_additional=is_additional)
+        self._assignments[entry.id] = assignment
         self._pool.move(entry, Phase.RUNNING)
-        self._occupy(1)
+        self._instance.occupy(assignment, 1)
+        self._report_load()
         request, result = self._requests[entry.id], dispatch_pb2.AttemptResult()
         hold = {"tokens": request.prompt_tokens + self._reply_tokens_max, "concurrency": 1}
         reserve = ReserveQuota(user=entry.user, hold=hold, ttl_s=TTL_S_MAX)
@@ -156,7 +167,8 @@ class QuotaSimulation:
 
     def _finish(self, claim: Claim, result: dispatch_pb2.AttemptResult) -> None:
         entry = claim.entry
-        self._occupy(-1)
+        self._instance.occupy(self._assignments.pop(entry.id), -1)
+        self._report_load()
         self._pool.move(entry, Phase.DELAYED if result.throttle else None)
         self._pool.after_end(claim, result)
         if result.throttle:

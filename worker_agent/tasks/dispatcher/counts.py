@@ -60,7 +60,9 @@ class TaskCounts:
         self.by_queue = Counter[str]()
         """The tasks that count towards each queue's size limit."""
         self.by_queue_and_user = Counter[tuple[str, str]]()
-        self.running_by_user = Counter[str]()
+        self.busy_by_user = Counter[str]()
+        """The tasks that hold a slot. A resident holds none, and neither does an idle attempt."""
+        self._idle: set[QueueEntry] = set()
 
     def on_move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Count a task that is about to leave `entry.phase` for another."""
@@ -76,9 +78,26 @@ class TaskCounts:
             self._count_queued(entry.queue, entry.user, -1)
 
         if old is not Phase.RUNNING and phase is Phase.RUNNING:
-            add_count(self.running_by_user, entry.user, 1)
+            if entry.is_resident:
+                self._idle.add(entry)
+            else:
+                add_count(self.busy_by_user, entry.user, 1)
         elif old is Phase.RUNNING and phase is not Phase.RUNNING:
-            add_count(self.running_by_user, entry.user, -1)
+            if entry in self._idle:
+                self._idle.remove(entry)
+            else:
+                add_count(self.busy_by_user, entry.user, -1)
+
+    def set_idle(self, entry: QueueEntry, is_idle: bool) -> None:
+        """Count a running task that has given up its slot for a wait, or has taken it again."""
+        if entry.is_resident or is_idle == (entry in self._idle):
+            return
+        if is_idle:
+            self._idle.add(entry)
+            add_count(self.busy_by_user, entry.user, -1)
+        else:
+            self._idle.remove(entry)
+            add_count(self.busy_by_user, entry.user, 1)
 
     def count_resting(self, key: RestingKey, user: str, change: int) -> None:
         """Change the count of a user's tasks that are not in memory."""

@@ -6,6 +6,8 @@ Invariant: an instance hears only of tasks that it may run, and that would take 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from coordinator.api.v1.dispatch_pb2 import PoolDemand
 from worker_agent.tasks.dispatcher.instances import Offer
 from worker_agent.tasks.dispatcher.queues import Lane
@@ -14,8 +16,13 @@ RENEW_S = 0.5
 """How often an unchanged demand is announced again, so that it does not expire."""
 
 
-def announce(offer: Offer, pool: str, waiting: list[Lane], *, now_s: float, now_ms: int) -> None:
-    """Send an instance the demand of the lanes that wait for it, if that has changed or must be renewed."""
+def announce(
+    offer: Offer, pool: str, waiting: list[Lane], *, first_tasks: Mapping[Lane, int], now_s: float, now_ms: int
+) -> None:
+    """Send an instance the demand of the lanes that wait for it, if that has changed or must be renewed.
+
+    `first_tasks` has the number of each lane's tasks that may use the slots kept for users who have nothing running.
+    """
     demand = PoolDemand(pool=pool, reserved_slots=offer.reserved_slots)
     if waiting:
         demand.priority = min(lane.priority for lane in waiting)
@@ -27,8 +34,13 @@ def announce(offer: Offer, pool: str, waiting: list[Lane], *, now_s: float, now_
         tasks = sum(lane.size for lane in most_urgent) + len(offer.unsent)
         demand.tasks = min(tasks, offer.status.slots)
         demand.is_overdue = any(lane.is_overdue(now_ms) for lane in waiting)
+        with_first = [lane for lane in waiting if first_tasks[lane]]
+        if with_first:
+            demand.first_priority = min(lane.priority for lane in with_first)
+            demand.first_tasks = sum(first_tasks[lane] for lane in with_first if lane.priority == demand.first_priority)
     if offer.demand.priority and offer.unsent:
         _keep_allotments(offer, demand)
+        _keep_allotments_for_first_tasks(offer, demand)
 
     is_renewal_due = demand.priority and now_s >= offer.announced_s + RENEW_S
     if demand != offer.demand or is_renewal_due:
@@ -53,6 +65,18 @@ def _keep_allotments(offer: Offer, demand: PoolDemand) -> None:
         demand.priority = old.priority
         demand.users = old.users
         demand.tasks = min(old.tasks, unsent)
+
+
+def _keep_allotments_for_first_tasks(offer: Offer, demand: PoolDemand) -> None:
+    """Do the same for the kept slots."""
+    old = offer.demand
+    unsent = sum(not claim.is_additional and claim.entry.priority <= old.first_priority for claim in offer.unsent)
+    if not unsent:
+        return
+    if not demand.first_priority or demand.first_priority > old.first_priority:
+        demand.first_priority = old.first_priority
+        demand.first_tasks = 0
+    demand.first_tasks += unsent
 
 
 def divide_reserve(offers: list[Offer], reserved_slots: int) -> None:

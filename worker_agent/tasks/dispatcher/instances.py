@@ -140,9 +140,14 @@ class Offer:
         """The number of assignments that are unsent or in transit, and so are not counted in `load` yet."""
         return len(self.unsent) + max(0, self.assignments - self.load.assignments)
 
-    def free_slots(self, *, is_urgent: bool) -> int:
-        """Return how many more tasks the instance would probably accept. Only urgent ones may use reserved slots."""
+    def free_slots(self, *, is_urgent: bool, is_additional: bool = False) -> int:
+        """Return how many more tasks the instance would probably accept.
+
+        Only urgent ones may use reserved slots, and additional ones may not use kept slots.
+        """
         reported = self.load.free if is_urgent else self.load.unreserved
+        if is_additional:
+            reported -= self.load.kept
         return reported - self.on_their_way
 
 
@@ -159,6 +164,8 @@ class Claim:
         self.heard_at_s = now_s
         """When the instance last showed that it still holds the attempt."""
         self.report = NO_REPORT
+        self.is_additional = False
+        """Whether its user held another slot when it was claimed."""
 
     @property
     def is_waiting(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
@@ -19,12 +20,11 @@ from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
 from worker_agent.tasks.dispatcher.routing import Routing
-from worker_agent.tasks.recent_users import RecentUsers
 
 BACKGROUND_BURST_S = 0.1
 """Background tasks may catch up on this much of their rate, so that a late timer does not lower it."""
-SLOTS_PER_KEPT_SLOT = 10
-"""In a shared pool, one slot in this many is kept from a user who holds all the rest."""
+FIRST_TASKS_COUNTED_MAX = 8
+"""Bounds the search through a lane's users. A demand is announced again as its tasks start."""
 
 
 class SlotLimits:
@@ -50,7 +50,6 @@ class SlotLimits:
         self._counts = counts
         self._obstacles = obstacles
         self._claims = claims
-        self.submitters = RecentUsers()
         self.background_at_s = -math.inf
         """When the next background task may start."""
 
@@ -62,8 +61,6 @@ class SlotLimits:
             return "back pressure: the buffer of the next stage is full"
         if entry.priority == BACKGROUND and self.background_at_s > self._clock.monotonic():
             return f"the background queue is limited to {self._settings.background_per_s:g} tasks per second"
-        if self.has_full_share(entry.user):
-            return "the remaining slots are kept for other users"
         return ""
 
     def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
@@ -91,28 +88,26 @@ class SlotLimits:
         in_outage = self.slots_in_outage() + self._others.use(usage.slots_in_outage(self._pool))
         return in_outage >= self._routing.usable_slots() // 2
 
-    # One user's share
+    # The slots that instances keep for users who have nothing running; see ../executor/slots.py
 
-    def has_full_share(self, user: str) -> bool:
-        """Return whether a user already holds 90 % of the slots of a pool that others use too.
+    def is_additional(self, entry: QueueEntry) -> bool:
+        """Return whether a ready task may not use a kept slot, because its user holds another slot of the pool."""
+        if not entry.user or entry.user not in self._counts.busy_by_user:
+            return False
+        return entry.priority != P0 and not entry.is_resident
 
-        Tasks are not preempted, so one user's long tasks could otherwise shut everyone else out.
-        """
-        running = self._counts.running_by_user.get(user, 0)
-        # A pool keeps no slot unless it has ten, so most users are cleared without a look at the instances.
-        if not user or running < SLOTS_PER_KEPT_SLOT - 1:
-            return False
-        usable = self._routing.usable()
-        is_shared_here = self.submitters.has_other_than(user, self._clock.monotonic())
-        if not is_shared_here and not any(offer.load.is_shared for offer in usable):
-            return False
-        slots = sum(offer.status.slots for offer in usable)
-        kept = slots // SLOTS_PER_KEPT_SLOT
-        if not kept or running < slots - kept:
-            return False
-        # Idle attempts hold no slots. Counting them takes a pass over all attempts, so it comes last.
-        idle = sum(claim.entry.user == user for claim in self._claims if claim.report.idle_since_unix_ms)
-        return running - idle >= slots - kept
+    def count_first_tasks(self, lane: Lane) -> int:
+        """Return how many of a lane's tasks could start in kept slots, up to FIRST_TASKS_COUNTED_MAX."""
+        count = 0
+        for user in lane.users.values():
+            tasks = user.lanes[lane]
+            if not user.name or lane.priority == P0:
+                count += len(tasks)
+            elif not self.is_additional(next(iter(tasks))):
+                count += 1  # The user's next task would be additional.
+            if count >= FIRST_TASKS_COUNTED_MAX:
+                return FIRST_TASKS_COUNTED_MAX
+        return count
 
     # The background class
 

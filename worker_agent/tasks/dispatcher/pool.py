@@ -83,7 +83,6 @@ class Pool:
 
     def on_submitted(self, entry: QueueEntry) -> None:
         """Count a task that has been accepted."""
-        self.limits.submitters.note(entry.user, self._clock.monotonic())
         self.meter.on_submitted(entry)
 
     def release(self, entry: QueueEntry) -> None:
@@ -247,9 +246,9 @@ class Pool:
             if not lanes:
                 return True
             lane = lanes[0] if len(lanes) == 1 else min(lanes, key=Lane.rank)
-            entry = self._head(lane)
+            entry = lane.head
 
-            # Each branch takes the task out of its lane, or blocks the lane.
+            # Each branch takes the task out of its lane, lets another user go first, or blocks the lane.
             if self._set_aside(entry, now_ms):
                 continue
             if self.limits.hold_reason(entry):
@@ -257,7 +256,12 @@ class Pool:
                 continue
             if self._expire_if_late(entry, lane, now_ms):
                 continue
-            offer = self.routing.pick(entry, free, now_s)
+            is_additional = self.limits.is_additional(entry)
+            if is_additional and self.routing.has_only_kept_slots(entry, free):
+                if not self._skip_to_first_task(lane):
+                    blocked.add(lane)
+                continue
+            offer = self.routing.pick(entry, free, now_s, is_additional=is_additional)
             if offer is None:
                 blocked.add(lane)
                 continue
@@ -270,11 +274,13 @@ class Pool:
                 free.remove(offer)
         return False
 
-    def _head(self, lane: Lane) -> QueueEntry:
-        """Return a lane's next task. A user who has its full share lets the next user go first."""
-        if len(lane.users) > 1 and self.limits.has_full_share(lane.head.user):
+    def _skip_to_first_task(self, lane: Lane) -> bool:
+        """Let a lane's next user who has nothing running go first. Return False if it has no such user."""
+        if not self.limits.count_first_tasks(lane):
+            return False
+        while self.limits.is_additional(lane.head):
             self.ready.skip_user(lane)
-        return lane.head
+        return True
 
     def _set_aside(self, entry: QueueEntry, now_ms: int) -> bool:
         """Take a task out of its lane if its own shard or user holds it up, since the tasks behind it can still run."""
@@ -307,13 +313,14 @@ class Pool:
         return True
 
     def _announce(self, usable: list[Offer], now_s: float, now_ms: int) -> None:
-        lanes = [lane for lane in self.ready.lanes.values() if not self.limits.hold_reason(self._head(lane))]
+        lanes = [lane for lane in self.ready.lanes.values() if not self.limits.hold_reason(lane.head)]
+        first_tasks = {lane: self.limits.count_first_tasks(lane) for lane in lanes}
         self._has_demand = False
         for offer in self.routing.offers.values():
             waiting = []
             if lanes and offer in usable:
                 waiting = [lane for lane in lanes if self.routing.may_run(offer, lane.head)]
-            demand.announce(offer, self.name, waiting, now_s=now_s, now_ms=now_ms)
+            demand.announce(offer, self.name, waiting, first_tasks=first_tasks, now_s=now_s, now_ms=now_ms)
             if offer.demand.priority:
                 self._has_demand = True
 

@@ -18,6 +18,8 @@ def why_not_started(pool: Pool, entry: QueueEntry) -> str:
     reason = pool.limits.hold_reason(entry) or _why_no_instance(pool, entry)
     if reason:
         return reason
+    if pool.limits.is_additional(entry) and pool.routing.has_only_kept_slots(entry, pool.routing.usable()):
+        return "the remaining slots are kept for users who have nothing running"
     if entry.priority != P0 and pool.settings.reserved_slots and count_free_slots(pool.routing.usable_for(entry)):
         return "the remaining slots are reserved for P0"
     others = sum(lane.size for lane in pool.ready.lanes.values() if lane.priority <= entry.priority) - 1

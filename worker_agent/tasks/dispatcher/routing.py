@@ -85,12 +85,21 @@ class Routing:
             return ""
         return offer.status.app_version[:VERSION_CHARS_MAX]
 
+    def has_only_kept_slots(self, entry: QueueEntry, offers: list[Offer]) -> bool:
+        """Return whether some instances have free slots for a task below P0, but all are kept for first tasks."""
+        free = [offer for offer in offers if offer.free_slots(is_urgent=False) > 0 and self.may_run(offer, entry)]
+        return bool(free) and all(offer.free_slots(is_urgent=False, is_additional=True) <= 0 for offer in free)
+
     # Which one gets it
 
-    def pick(self, entry: QueueEntry, free: list[Offer], now_s: float) -> Offer | None:
+    def pick(self, entry: QueueEntry, free: list[Offer], now_s: float, *, is_additional: bool) -> Offer | None:
         """Choose one of the instances with a free slot for a task, if any may run it."""
         is_urgent = entry.priority == P0
-        allowed = [offer for offer in free if self.may_run(offer, entry) and offer.free_slots(is_urgent=is_urgent) > 0]
+        allowed = [
+            offer
+            for offer in free
+            if self.may_run(offer, entry) and offer.free_slots(is_urgent=is_urgent, is_additional=is_additional) > 0
+        ]
         if is_urgent:  # Leave the ordinary slots to the classes that can use no others.
             allowed = [offer for offer in allowed if offer.status.is_dedicated] or allowed
         if not allowed:

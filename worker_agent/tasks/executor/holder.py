@@ -201,7 +201,7 @@ class Holder:
         if has_slot != held.has_slot:
             held.has_slot = has_slot
             pool = held.assignment.pool
-            self.pools[pool].occupy(held.assignment.priority, 1 if has_slot else -1)
+            self.pools[pool].occupy(held.assignment, 1 if has_slot else -1)
             self._on_slots_changed(pool, tell=[held.stream] if held.stream else ())
 
     def _on_slots_changed(self, pool: str, tell: Iterable[Stream] = ()) -> None:
@@ -238,7 +238,6 @@ class Holder:
     def ping(self, stream: Stream) -> None:
         """Send a heartbeat now."""
         stream.is_heartbeat_due = True
-        stream.due_loads.update(self.pools)  # `PoolLoad.is_shared` can expire without any event.
         stream.wake()
 
     # Frames to a shard worker
@@ -255,7 +254,7 @@ class Holder:
         while stream.due_offers:
             frame.offers.append(self._offers[stream.due_offers.pop()])
         while stream.due_loads:
-            load = self._load(stream, stream.due_loads.pop(), now_s)
+            load = self._load(stream, stream.due_loads.pop())
             if load != stream.sent_loads.get(load.pool):
                 stream.sent_loads[load.pool] = load
                 frame.loads.append(load)
@@ -266,7 +265,7 @@ class Holder:
         frame.sent_s = now_s
         return frame
 
-    def _load(self, stream: Stream, name: str, now_s: float) -> PoolLoad:
+    def _load(self, stream: Stream, name: str) -> PoolLoad:
         pool = self.pools[name]
         free = pool.free_for(stream)
         return PoolLoad(
@@ -275,7 +274,7 @@ class Holder:
             unreserved=free.unreserved,
             busy=pool.busy,
             assignments=stream.assignments[name],
-            is_shared=pool.recent_users.has_several(now_s),
+            kept=free.unreserved - free.additional,
         )
 
     def _add_heartbeat(self, frame: InstanceFrame, stream: Stream, now_s: float) -> None:
@@ -332,7 +331,7 @@ class Holder:
         assignment = message.assignment
         stream.assignments[assignment.pool] += 1
         slots = self.pools[assignment.pool]
-        if not slots.accept(stream, priority=assignment.priority, user=assignment.user, now_s=now_s):
+        if not slots.accept(stream, assignment):
             _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_declined=True))
             self._on_slots_changed(assignment.pool, tell=[stream])
             return

@@ -10,6 +10,10 @@ That dispatcher then chooses the task. This is Sparrow's late binding (Ousterhou
 An allotment lasts as long as its demand, and a demand expires unless it is renewed, so a frozen dispatcher keeps no
 slot. A demand that is past its SLA gets one slot in ten ahead of any class but P0.
 
+Tasks are not preempted, so a few users' long tasks could shut everyone else out. A task is *additional* if its user
+already has one running, and otherwise a *first* task. The users with additional tasks here get no more once they hold
+four fifths of the slots together. The rest is *kept* for first tasks, and allotted by the demand for those.
+
 A lower priority number is more urgent, and 0 stands for no demand.
 """
 
@@ -22,13 +26,13 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
-from coordinator.api.v1.dispatch_pb2 import PoolDemand
-from worker_agent.tasks.recent_users import RecentUsers
+from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
 
 DEMAND_S = 1.5
 """A demand expires after this long, which is three times the period at which dispatchers renew it."""
 AGEING_ALLOTMENTS = 9
 """An overdue demand gets a slot after more urgent ones have got this many."""
+SLOTS_PER_KEPT_SLOT = 5
 WEIGHT_MIN = 0.01
 """Keeps the random choice possible when a demand counts no users."""
 
@@ -41,18 +45,46 @@ class FreeSlots(Struct, frozen=True):
     total: int
     unreserved: int
     """Those that are not reserved for P0."""
+    additional: int
+    """Those of the unreserved ones that are not kept for first tasks."""
 
-    def for_class(self, priority: int) -> int:
-        """Return how many a class may use."""
-        return self.total if priority == P0 else self.unreserved
+    def for_task(self, priority: int, *, is_additional: bool) -> int:
+        """Return how many a task may use."""
+        if priority == P0:
+            return self.total
+        return self.additional if is_additional else self.unreserved
+
+
+class _Bid(Struct, frozen=True):
+    """The part of a dispatcher's demand that could use the next slot."""
+
+    priority: int
+    weight: float
+    is_overdue: bool
+    is_for_kept_slot: bool
 
 
 class _Request(Struct):
-    """A dispatcher's demand, and the slots that are kept for it."""
+    """A dispatcher's demand, and the slots that are allotted to it."""
 
     demand: PoolDemand
     heard_s: float
     allotted: int = 0
+    """For any task."""
+    allotted_kept: int = 0
+    """For first tasks only."""
+
+    def bid(self, free: FreeSlots) -> _Bid | None:
+        """Return what it asks of the slots that are allotted to nobody, if anything."""
+        demand = self.demand
+        if self.allotted + self.allotted_kept >= max(demand.tasks, demand.first_tasks):
+            return None
+        if self.allotted < demand.tasks and free.for_task(demand.priority, is_additional=True):
+            return _Bid(demand.priority, weight=demand.users, is_overdue=demand.is_overdue, is_for_kept_slot=False)
+        if self.allotted_kept < demand.first_tasks and free.unreserved and not free.additional:
+            weight = demand.first_tasks
+            return _Bid(demand.first_priority, weight=weight, is_overdue=demand.is_overdue, is_for_kept_slot=True)
+        return None
 
 
 class Slots(Generic[Dispatcher]):
@@ -66,11 +98,15 @@ class Slots(Generic[Dispatcher]):
         self.busy = 0
         """The slots in use. It can exceed `slots`, because an attempt that ends a wait retakes its slot without
         asking."""
-        self.recent_users = RecentUsers()
         self._rng = rng
         self._reserved = 0
         """The slots that only P0 may use. The dispatchers announce this number."""
         self._busy_below_p0 = 0
+        self._busy_by_user: dict[str, int] = {}
+        """The slots in use below P0."""
+        self._heavy_users: set[str] = set()
+        """Those who have had an additional task here since they last held no slot."""
+        self._busy_for_heavy_users = 0
         self._passed_over = 0
         """The allotments that have gone past an overdue demand since one last got a slot."""
         self._requests: dict[Dispatcher, _Request] = {}
@@ -87,29 +123,52 @@ class Slots(Generic[Dispatcher]):
         if self.spare is not None:
             free = min(free, self.spare)
         unreserved = self.slots - self._reserved - self._busy_below_p0
+        additional = self._room_for_additional()
         for other, request in self._requests.items():
             if other != dispatcher:
-                free -= request.allotted
+                free -= request.allotted + request.allotted_kept
+                unreserved -= request.allotted_kept
                 if request.demand.priority != P0:
                     unreserved -= request.allotted
-        return FreeSlots(total=max(0, free), unreserved=max(0, min(free, unreserved)))
+                    additional -= request.allotted
+        unreserved = max(0, min(free, unreserved))
+        return FreeSlots(total=max(0, free), unreserved=unreserved, additional=max(0, min(unreserved, additional)))
 
-    def accept(self, dispatcher: Dispatcher, *, priority: int, user: str, now_s: float) -> bool:
+    def _room_for_additional(self) -> int:
+        ordinary = self.slots - self._reserved
+        return ordinary - ordinary // SLOTS_PER_KEPT_SLOT - self._busy_for_heavy_users
+
+    def accept(self, dispatcher: Dispatcher, task: TaskAssignment) -> bool:
         """Occupy a slot for an offered task, or return False."""
-        if not self.free_for(dispatcher).for_class(priority):
+        if not self.free_for(dispatcher).for_task(task.priority, is_additional=task.is_additional):
             return False
         request = self._requests.get(dispatcher)
-        if request is not None and request.allotted:
-            request.allotted -= 1
-        self.recent_users.note(user, now_s)
-        self.occupy(priority, 1)
+        if request is not None:
+            if request.allotted_kept and not (task.is_additional and request.allotted):
+                request.allotted_kept -= 1
+            elif request.allotted:
+                request.allotted -= 1
+        self.occupy(task, 1)
         return True
 
-    def occupy(self, priority: int, change: int) -> None:
+    def occupy(self, task: TaskAssignment, change: int) -> None:
         """Count an attempt that takes a slot without asking, or with -1 one that gives its slot up."""
         self.busy += change
-        if priority != P0:
-            self._busy_below_p0 += change
+        if task.priority == P0:
+            return
+        self._busy_below_p0 += change
+
+        user = task.user
+        held = self._busy_by_user.get(user, 0) + change
+        self._busy_by_user[user] = held
+        if user in self._heavy_users:
+            self._busy_for_heavy_users += change
+        elif task.is_additional:  # The user's first task counts from now on too.
+            self._heavy_users.add(user)
+            self._busy_for_heavy_users += held
+        if not held:
+            del self._busy_by_user[user]
+            self._heavy_users.discard(user)
 
     def admit_provider_wait(self, attempt: Hashable) -> bool:
         """Return whether an attempt may keep its slot while it waits for a provider, and if so, count it."""
@@ -130,6 +189,8 @@ class Slots(Generic[Dispatcher]):
         request = _Request(demand, heard_s=now_s)
         if old is not None and demand.priority <= old.demand.priority:
             request.allotted = min(old.allotted, demand.tasks)
+        if old is not None and demand.first_priority <= old.demand.first_priority:
+            request.allotted_kept = min(old.allotted_kept, demand.first_tasks)
         self._requests[dispatcher] = request
 
     def drop(self, dispatcher: Dispatcher) -> None:
@@ -142,29 +203,47 @@ class Slots(Generic[Dispatcher]):
             if now_s >= request.heard_s + DEMAND_S:
                 self.drop(dispatcher)
         chosen: list[Dispatcher] = []
+        if self._requests:
+            self._take_back_excess()
         while self._requests:
             free = self.free_for(None)
-            unmet = {
-                dispatcher: request.demand
-                for dispatcher, request in self._requests.items()
-                if request.allotted < request.demand.tasks and free.for_class(request.demand.priority)
-            }
-            if not unmet:
+            if not free.total:
                 break
-            winner = self._choose(unmet)
-            self._requests[winner].allotted += 1
+            bids = {}
+            for dispatcher, request in self._requests.items():
+                bid = request.bid(free)
+                if bid:
+                    bids[dispatcher] = bid
+            if not bids:
+                break
+            winner = self._choose(bids)
+            if bids[winner].is_for_kept_slot:
+                self._requests[winner].allotted_kept += 1
+            else:
+                self._requests[winner].allotted += 1
             chosen.append(winner)
         return chosen
 
-    def _choose(self, unmet: dict[Dispatcher, PoolDemand]) -> Dispatcher:
-        most_urgent = min(demand.priority for demand in unmet.values())
-        rivals = [each for each, demand in unmet.items() if demand.priority == most_urgent]
-        overdue = [each for each, demand in unmet.items() if demand.priority > most_urgent and demand.is_overdue]
+    def _take_back_excess(self) -> None:
+        """Take back the allotments that additional tasks may no longer use, as after such a task has ended a wait.
+
+        Their dispatcher would otherwise hold on to a kept slot for as long as it has demand.
+        """
+        room = max(0, self._room_for_additional())
+        for request in self._requests.values():
+            if request.demand.priority != P0:
+                request.allotted = min(request.allotted, room)
+                room -= request.allotted
+
+    def _choose(self, bids: dict[Dispatcher, _Bid]) -> Dispatcher:
+        most_urgent = min(bid.priority for bid in bids.values())
+        rivals = [each for each, bid in bids.items() if bid.priority == most_urgent]
+        overdue = [each for each, bid in bids.items() if bid.priority > most_urgent and bid.is_overdue]
         if overdue and most_urgent != P0:
             if self._passed_over < AGEING_ALLOTMENTS:
                 self._passed_over += 1
             else:
                 self._passed_over = 0
                 rivals = overdue
-        weights = [max(unmet[each].users, WEIGHT_MIN) for each in rivals]
+        weights = [max(bids[each].weight, WEIGHT_MIN) for each in rivals]
         return self._rng.choices(rivals, weights)[0]

@@ -59,7 +59,9 @@ class Leases:
 
     def start(self, entry: LiveTask, instance_id: str) -> None:
         """Claim a ready task, and send the assignment once that is durable."""
-        offer = self._dispatcher.pools[entry.pool].routing.offers[instance_id]
+        pool = self._dispatcher.pools[entry.pool]
+        is_additional = pool.limits.is_additional(entry)
+        offer = pool.routing.offers[instance_id]
         instance = offer.instance
         row = self._table.row_of(entry)
         task = row.task
@@ -78,10 +80,12 @@ class Leases:
         self._placement.move(entry, Phase.RUNNING)
 
         attempt = self._attach(entry, row, instance)
+        attempt.is_additional = is_additional
         attempt.offer = offer
         offer.unsent[attempt] = attempt.heard_at_s
         self._table.store(entry.home, row)
         message = build_assignment(attempt, self._context, now_ms)
+        message.assignment.is_additional = is_additional
         if entry.home in self._residents.by_home:
             self._residents.complete_assignment(entry, message.assignment)
         entry.home.later(self._assign, attempt, message, instance.heard_sent_s)

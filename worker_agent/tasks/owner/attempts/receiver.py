@@ -58,6 +58,7 @@ class Receiver:
         now_ms = self._dispatcher.clock.wall_ms()
         was_idle = bool(attempt.report.idle_since_unix_ms)
         if bool(report.idle_since_unix_ms) != was_idle:
+            attempt.pool.counts.set_idle(attempt.entry, not was_idle)
             attempt.pool.needs_fill = True
         has_new_fault = report.provider_fault != attempt.report.provider_fault
         # Copy the report, because a reference to it would keep the whole received frame in memory.

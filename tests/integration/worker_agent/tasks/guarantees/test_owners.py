@@ -72,6 +72,18 @@ def test_slots_are_divided_among_users_and_not_among_owners(client: ClusterClien
     assert 1 <= gate.started()[1:97].count(alone) <= 30
 
 
+def test_two_users_with_long_tasks_leave_a_slot_for_a_third(client: ClusterClient, gate: Gate) -> None:
+    """They have different owners, and submit at the same moment."""
+    ann, bob = spread_users(client)
+    requests = [TaskRequest(name="ten", arguments=gate.arguments(user), user=user) for user in (ann, bob)]
+    handles = [each for each in client.tasks.submit_many(requests * 12) if isinstance(each, TaskHandle)]
+    gate.wait_count(8)
+    reason = "kept for users who have nothing running"
+    wait_until(lambda: reason in handles[-1].get().waiting_reason, "the last task says why it waits")
+    handles.append(gate.start("ten", "third", user=unique_name("eve")))
+    finish(gate, handles)
+
+
 def test_no_slot_stays_idle_while_a_task_is_ready(client: ClusterClient, gate: Gate) -> None:
     """Two instances have three slots each, and never run more."""
     users = spread_users(client)

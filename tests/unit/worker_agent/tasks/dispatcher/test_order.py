@@ -116,21 +116,6 @@ def test_a_new_user_gets_the_next_slot(fleet: Fleet) -> None:
     assert fleet.finish() == task
 
 
-def test_one_user_leaves_a_slot_of_a_shared_pool(fleet: Fleet) -> None:
-    """Its long tasks cannot shut the others out. The slot is used once they have been away for a while."""
-    fleet.attach(slots=10)
-    fleet.submit(user="bob")
-    fleet.finish()
-    ids = [fleet.submit(user="ann") for _ in range(12)]
-    assert len(fleet.assigned) == 9
-    assert "kept for other users" in fleet.reason(ids[9])
-    for task in [fleet.submit(user="bob") for _ in range(3)]:
-        fleet.assigned.insert(0, fleet.assigned.pop())
-        assert fleet.finish() == task
-    fleet.wait(601)
-    assert [each.task_id for each in fleet.assigned] == ids[:10]
-
-
 def test_one_users_failures_eject_no_instance(fleet: Fleet) -> None:
     """They happen on every instance, so they say nothing about any."""
     for name in ("w1", "w2"):

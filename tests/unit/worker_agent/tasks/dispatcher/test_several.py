@@ -143,16 +143,3 @@ def test_the_background_rate_is_that_of_the_whole_pool() -> None:
     fleet.attach(slots=100)
     fleet.wait(10)
     assert 20 <= len(fleet.assigned) <= 22
-
-
-def test_one_user_leaves_a_slot_for_a_user_of_another_worker() -> None:
-    """Only the instance has seen both."""
-    fleet = Fleet(workers=2)
-    fleet.attach(slots=10)
-    ann, bob = map(fleet.user_of, fleet.workers)
-    for user in (bob, ann):
-        fleet.submit(user=user)
-        fleet.finish()
-    for user in [ann] * 12 + [bob]:
-        fleet.submit(user=user)
-    assert [each.assignment.user for each in fleet.assigned] == [ann] * 9 + [bob]
