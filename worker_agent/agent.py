@@ -237,7 +237,6 @@ class WorkerAgent:
         connections.reroute, connections.dial_address = self._links.channel, self._relays.grpc_address
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
-            # Load the app before joining the cluster, so that a broken one does not move any shards.
             from worker_agent.tasks.executor.executor import Executor
 
             self._executor = Executor(
@@ -578,6 +577,7 @@ class WorkerAgent:
         metrics.running_launches = self._launcher.running
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, self._executor.accepts_tasks
+            metrics.app_error = self._executor.app_error
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.confinement_gaps.extend(self._confinement.gaps)
         if self._executor is not None and (gap := self._executor.sandboxes.gap):

@@ -306,6 +306,13 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
         view = _find_node(client, node)
         if view is None or view.node.state not in IN_SERVICE or not view.connected:
             return f"waiting for {node} to register"
+        if not view.metrics.health:
+            return f"waiting for the first heartbeat of {node}"
+        app_errors = client.status().app_errors
+        if node in app_errors:
+            reason = app_errors[node] or f"see {worker.log}"
+            advice = f"fix it and run `clusterctl reload {node}`, or `clusterctl nodes leave {node}`"
+            raise LocalError(f"{node} has joined, but its app cannot start: {reason}; {advice}")
         if view.node.drain_requested:
             client.nodes.undrain(node)  # A join supersedes an unfinished leave.
             return f"cancelled the drain of {node}"

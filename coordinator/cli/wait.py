@@ -64,6 +64,8 @@ def find_pending(status: records.GetStatusResponse, nodes: Sequence[records.Node
     for view in workers:
         if not view.connected or view.node.suspect_since_unix_ms or view.node.state == "down":
             yield f"worker {view.node.id} is down"
+        elif view.node.id in status.app_errors:
+            yield f"worker {view.node.id} cannot start the app"
         elif (health := view.metrics.health or "starting") in ("starting", "unhealthy"):
             yield f"worker {view.node.id} is {health}"
     if status.shards_unavailable or status.shards_short_of_replicas:

@@ -75,13 +75,16 @@ class Served:
         wait_until(lambda: not self.daemons(), f"the daemons of {self.host} end")
 
     def chat(self, user: str, message: str, token: str | None = None) -> tuple[int, str]:
-        """Call the example agent over HTTPS, by default with the machine's token."""
+        """Call the example agent. See `post`."""
+        return self.post(f"/v1/tasks/chat?user={user}&wait_s=30", {"message": message}, token)
+
+    def post(self, path: str, body: object, token: str | None = None) -> tuple[int, str]:
+        """Send JSON over HTTPS, by default with the machine's token. Return the status and the response."""
         context = ssl.create_default_context(cafile=self.directory / "certificates" / "authority.crt")
         token = (self.directory / "token").read_text() if token is None else token
         with contextlib.closing(http.client.HTTPConnection(self.host)) as connection:
             plain = socket.create_connection((self.host, 7501), WAIT_S)
             connection.sock = context.wrap_socket(plain, server_hostname="localhost")
-            path, body = f"/v1/tasks/chat?user={user}&wait_s=30", json.dumps({"message": message})
-            connection.request("POST", path, body, {"Authorization": f"Bearer {token}"})
+            connection.request("POST", path, json.dumps(body), {"Authorization": f"Bearer {token}"})
             response = connection.getresponse()
             return response.status, response.read().decode()

@@ -208,7 +208,7 @@ class _Service:
             raise
         except (Exception, Throttled) as error:
             sys.stderr.write(format_traceback(error))
-            # The reason is shown in /health, so leave out the message, which could contain a secret.
+            # The reason is passed on to others, so leave out the message, which could contain a secret.
             reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
             raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
 

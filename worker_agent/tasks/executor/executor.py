@@ -26,6 +26,8 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import Clock
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import next_tick
@@ -56,6 +58,10 @@ CACHE_MEMORY_FACTOR = 4
 """How much larger the handlers' caches are while the catalog's switch `more_memory` is on."""
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the owners to take back interrupted tasks."""
+LOAD_RETRY_S_MIN = 2.0
+LOAD_RETRY_S_MAX = 30.0
+APP_ERROR_CHARS_MAX = 2_000
+"""Every heartbeat carries the error."""
 STATUS_S = 2.5
 STATUS_STEP_PERCENT = 5
 """Resource use is reported in these steps, so that an idle instance sends nothing."""
@@ -100,6 +106,8 @@ class Executor:
         self._code: CodeSnapshot | None = None
         """The version that gets new attempts."""
         self._reloads = 0
+        self._is_loaded = asyncio.Event()
+        self._load_error = ""
         self._serves_webhooks = False
         self._webhook_paths: list[str] = []
         endpoint = os.environ.get(TERMINAL_VARIABLE)
@@ -174,20 +182,54 @@ class Executor:
     # Starting and stopping
 
     async def load(self) -> None:
-        """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
+        """Import the app in a child process, and begin its startup hooks.
+
+        If the import fails, a worker that holds shards must still serve them. It reports `app_error`, registers
+        nothing, so that the catalog keeps the last definitions, and tries again.
+
+        Raises:
+            ConfigError: The import failed on a stateless instance, or under `clusterctl dev`. Whatever started the
+                worker then sees it exit.
+        """
         if self._terminal:
             await self._terminal.connect()
         await in_thread(self.sandboxes.adopt_cgroup, self._directory)
         probe = asyncio.create_task(self.sandboxes.probe())
+        self._supervisor.open()
         try:
-            app = await self._supervisor.load(await in_thread(self._source.read))
+            await self._load_first_version()
+        except ConfigError as error:
+            if self._settings.stateless or self._terminal:
+                raise
+            self._note_load_error(error)
         finally:
             await probe
         if self.sandboxes.gap:
             _log.warning("%s", self.sandboxes.gap)
+
+    async def _load_first_version(self) -> None:
+        app = await self._supervisor.load(await in_thread(self._source.read))
         request = self._registration.request_for(app)
         self._adopt_app(app, request)
         self._supervisor.start(self.processes_by_pool(app, request))
+
+    async def _keep_trying_to_load(self) -> None:
+        """Repeat a failed import until it or a reload succeeds. It may only have needed a server that was not up."""
+        backoff = Backoff(LOAD_RETRY_S_MIN, LOAD_RETRY_S_MAX)
+        while not self.has_app:
+            await asyncio.sleep(backoff.next_s())
+            async with self._reloader.excluded():
+                if self.has_app or self._is_stopping:
+                    return
+                try:
+                    await self._load_first_version()
+                except ConfigError as error:
+                    self._note_load_error(error)
+
+    def _note_load_error(self, error: ConfigError) -> None:
+        if str(error) != self._load_error:
+            _log.error("%s; serving the shards without it, and trying again", error)
+        self._load_error = str(error)
 
     def start(self, incarnation: str, grpc_address: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
         """Register the app and attach to the shard workers, in the background."""
@@ -200,6 +242,7 @@ class Executor:
         instance.gateway_address = gateway_address
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
+        loops.append(self._keep_trying_to_load())
         if self._terminal:
             loops.append(self._reloader.keep_spares())
         self._background = [asyncio.create_task(each) for each in loops]
@@ -292,6 +335,8 @@ class Executor:
     def _adopt_app(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
         self._registration.request = request
         self._code = app.code
+        self._load_error = ""
+        self._is_loaded.set()
         self._webhook_paths[:] = app.webhook_paths  # The gateway has this very list.
 
     def start_webhooks(self) -> list[str]:
@@ -334,8 +379,20 @@ class Executor:
         return self._has_attached.is_set() and not self.is_draining
 
     @property
+    def has_app(self) -> bool:
+        """Whether some version of the app has been imported."""
+        return self._is_loaded.is_set()
+
+    @property
+    def app_error(self) -> str:
+        """Why the app cannot start; empty if it can. It may quote a secret, so only operators may see it."""
+        return (self._load_error or self._supervisor.start_error)[:APP_ERROR_CHARS_MAX]
+
+    @property
     def problem(self) -> str:
-        """Why some of the app's tasks cannot run here; empty if all can."""
+        """Why some of the app's tasks cannot run here; empty if all can. Anybody may see it."""
+        if self.app_error:
+            return "the app cannot start; see `clusterctl status`"
         problem = self._supervisor.problem or self._registration.problem
         if problem:
             return problem
@@ -362,6 +419,7 @@ class Executor:
     # The masters
 
     async def _stay_registered(self) -> None:
+        await self._is_loaded.wait()
         # Broken code must not change what callers may send. In development it may, because a reload repairs it.
         await self._registration.register(checks=None if self._terminal else self._checks)
         self._offer_tasks()

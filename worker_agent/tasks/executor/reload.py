@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from coordinator.api.v1 import app_pb2
@@ -92,6 +93,10 @@ class Reloader:
                 raise Refused(RefusalReason.PRECONDITION, str(error)) from None
         _log.info("reloaded the app: version %s", app.code.version)
         yield self._progress(app_pb2.RELOAD_STAGE_SERVING, failing_checks)
+
+    def excluded(self) -> AbstractAsyncContextManager[None]:
+        """Return a context in which no reload runs."""
+        return self._reloading
 
     async def keep_spares(self) -> None:
         """Keep processes ready that have imported the app's libraries, for a developer who waits for each reload."""

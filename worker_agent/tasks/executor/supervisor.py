@@ -28,6 +28,7 @@ from worker_agent.tasks.executor.process import HandlerProcess, LoadedApp, Proce
 from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
 
+NOT_LOADED = "the app is not loaded"
 STARTING = "the app is starting"
 REMOVED = "a reload has removed the pool"
 FORGET_TIMEOUT_S = 8.0
@@ -78,10 +79,15 @@ class Supervisor:
 
     # Starting and stopping
 
-    async def load(self, environment: AppEnvironment) -> LoadedApp:
-        """Import the app in the first process. See `HandlerProcess.load`."""
+    def open(self) -> None:
+        """Start what runs beside the processes. Call it once, before any is started."""
         self._watchdog.start()
         self._background.append(asyncio.create_task(self._isolated.keep_trimming()))
+
+    async def load(self, environment: AppEnvironment) -> LoadedApp:
+        """Import the app in the first process. It may be called again until `start`. See `HandlerProcess.load`."""
+        if self._first:
+            self._first.retire()
         self._environment = environment
         self._first = self._spawn(environment)
         app = await self._first.load(None)
@@ -112,10 +118,17 @@ class Supervisor:
     @property
     def problem(self) -> str:
         """Why some pool has no process; empty if all have one or a routine replacement is under way."""
+        if not self._groups:
+            return NOT_LOADED
         for group, problem in self._problems.items():
             if not self.is_ready(group):
                 return problem
         return ""
+
+    @property
+    def start_error(self) -> str:
+        """Why the processes of a loaded app fail to start; empty unless they do. It may quote the app's exception."""
+        return "" if self.problem in (NOT_LOADED, STARTING) else self.problem
 
     def is_ready(self, pool: str) -> bool:
         """Return whether a pool has a process that takes attempts."""
@@ -123,7 +136,7 @@ class Supervisor:
 
     async def serving(self) -> list[HandlerProcess]:
         """Return the processes that take attempts, waiting for replacements. Raises ConfigError."""
-        while not all(self.is_ready(group) for group in self._groups):
+        while not self._groups or not all(self.is_ready(group) for group in self._groups):
             if self.problem:
                 raise ConfigError([self.problem])
             await self._changed.wait()

@@ -86,7 +86,13 @@ class Gateway:
         if sign_in.issuer:
             announce_issuer(application, sign_in)
         if executor:
-            webhooks = WebhookRoutes(paths, executor.pick_webhook_process, cluster.task_router, self._routes)
+            webhooks = WebhookRoutes(
+                paths,
+                pick_process=executor.pick_webhook_process,
+                has_app=lambda: executor.has_app,
+                router=cluster.task_router,
+                tasks=self._routes,
+            )
             application.middlewares.append(webhooks.route)
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)

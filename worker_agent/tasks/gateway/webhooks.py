@@ -59,7 +59,9 @@ class WebhookRoutes:
     def __init__(
         self,
         paths: Container[str],
+        *,
         pick_process: Callable[[], Awaitable[HandlerProcess]],
+        has_app: Callable[[], bool],
         router: TaskRouter,
         tasks: TaskRoutes,
     ) -> None:
@@ -67,6 +69,7 @@ class WebhookRoutes:
         self._small_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SMALL_CHECKS_MAX))
         self._large_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(1))
         self._pick_process = pick_process
+        self._has_app = has_app
         self._router = router.on_behalf_of(lambda: _CREDENTIAL)
         self._tasks = tasks
         self._logged: TTLCache[tuple[str, type], None] = TTLCache(1_000, REPEAT_LOG_S)
@@ -76,6 +79,9 @@ class WebhookRoutes:
         """Take the requests for webhooks. It is a middleware because a running application's routes are fixed."""
         path = request.rel_url.path_safe
         if path not in self._paths:
+            if isinstance(request.match_info.http_exception, web.HTTPNotFound) and not self._has_app():
+                # It may be one of the app's webhooks, and a sender does not repeat a request that got 404.
+                raise Unreachable("the app is not running; try again")
             return await handler(request)
         if request.method != "POST":
             raise web.HTTPMethodNotAllowed(request.method, ["POST"])

@@ -20,7 +20,7 @@ from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import Machine
 from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.0/8")]
 
@@ -61,21 +61,64 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     assert not machine.daemons()
 
 
-def test_a_broken_app_leaves_the_master_up(machine: Served) -> None:
-    """A restart does not import the app itself. The master serves, and the worker follows once the app is fixed."""
+def test_a_worker_with_a_broken_app_serves_its_shards(machine: Served) -> None:
+    """Tasks wait, only operators see the error, an alert begins, and a reload repairs the worker."""
     source = machine.directory.parent / "mine.py"
-    source.write_text(good := "from worker_agent.examples.agent import app\n")
+    good = "from worker_agent.examples.agent import app\n"
+    source.write_text(good)
     machine.start("--app", "mine:app", "--host", machine.host)
     machine.wait_serving()
     assert machine.stop() == 0
-    source.write_text(f"open({str(machine.directory / 'escaped')!r}, 'w')\nraise RuntimeError('bad deployment')\n")
+    # A restart must not import the app in `serve` itself, which is not confined.
+    escape = f"import contextlib\nwith contextlib.suppress(OSError): open({str(machine.directory / 'escaped')!r}, 'w')"
+    source.write_text(f"{escape}\nraise RuntimeError('cannot reach db://ann:hush@db')\n")
     machine.start("--app", "mine:app")
-    wait_until(lambda: "w1 exited with status 1; restarting it" in machine.log.read_text(), "the worker fails")
-    assert not (machine.directory / "escaped").exists()
     with connect(config=machine.config) as client:
-        assert client.status().leader_id == "m1"
-    source.write_text(good)
+        wait_until(lambda: client.status().app_errors and not client.status().shards_unavailable, "it serves")
+        assert not (machine.directory / "escaped").exists()
+        client.state.put("ann", "name", b'"Ann"')
+        task = client.tasks.submit("chat", {"message": "hi"}, user="ann")
+        assert machine.post("/hooks/orders", {})[0] == 503
+
+        status = run_clusterctl("--config", machine.config, "status")
+        assert status.returncode == 1
+        assert "mine.py:3: RuntimeError: cannot reach db://ann:hush@db" in " ".join(status.stdout.split())
+        assert "recover" not in status.stdout
+        assert "cannot start the app" in run_clusterctl("--config", machine.config, "wait", "--wait-timeout=0").stderr
+        wait_until(lambda: "app_failing" in [each.alert.rule for each in client.alerts.list().alerts], "an alert")
+
+        run_clusterctl("--config", machine.config, "certs", "issue", "--role", "reader", "--id", "bob")
+        for command in ("status", "nodes list", "health", "alerts list", "events", "tasks list"):
+            seen = run_clusterctl("--config", machine.config, "--as", "bob", "-o", "json", *command.split())
+            assert seen.stdout, seen.stderr
+            assert "hush" not in seen.stdout
+        assert run_clusterctl("--config", machine.config, "--as", "bob", "status").returncode == 1
+
+        refused = run_clusterctl("--config", machine.config, "reload")
+        assert (refused.returncode, "RuntimeError" in refused.stderr) == (1, True)
+        source.write_text(good)
+        assert run_clusterctl("--config", machine.config, "reload").returncode == 0
+        assert "Message 1" in str(task.result(WAIT_S))
+        wait_until(lambda: not client.status().app_errors, "the error is gone")
+        machine.wait_serving()
+        assert machine.post("/hooks/orders", {})[0] == 404
+
+
+def test_an_import_that_fails_for_a_while_needs_no_operator(machine: Served, tmp_path: Path) -> None:
+    """At boot, a server that the app connects to may not be up yet."""
+    flag = tmp_path / "database"
+    flag.touch()
+    (tmp_path / "mine.py").write_text(f"open({str(flag)!r})\nfrom worker_agent.examples.agent import app\n")
+    machine.start("--app", "mine:app", "--host", machine.host)
     machine.wait_serving()
+    assert machine.stop() == 0
+    flag.unlink()
+    machine.start()
+    with connect(config=machine.config) as client:
+        wait_until(lambda: client.status().app_errors, "the import fails")
+    flag.touch()
+    machine.wait_serving()
+    assert machine.chat("ann", "hi")[0] == 200
 
 
 def test_the_app_gets_the_variables_of_worker_env(machine: Served, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -283,14 +283,14 @@ def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterCli
 
 
 @pytest.mark.full
-def test_a_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> None:
+def test_a_stateless_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> None:
     """It exits with one line, and finds the module in its working directory."""
     (tmp_path / "broken.py").write_text("import os\nos.environ['NO_SUCH_KEY']\n")
     with Cluster(tmp_path, masters=1, workers=1) as cluster:
-        command = [*cluster.process("w1").command, "--app", "broken:app"]
+        command = [*cluster.process("w1").command, "--app", "broken:app", "--stateless"]
         ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
     reason = f"cannot load app broken:app: {tmp_path / 'broken.py'}:2: KeyError: 'NO_SUCH_KEY'"
-    assert (ended.returncode, ended.stderr) == (1, f"worker-agent: {reason}\n")
+    assert (ended.returncode, ended.stderr.splitlines()[-1]) == (1, f"worker-agent: {reason}")
 
 
 @pytest.mark.full
