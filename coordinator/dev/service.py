@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psutil
 
+from coordinator.common.runtime.files import named_working_directory
 from coordinator.dev.daemons import program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.dev.machine import Machine
@@ -32,7 +33,10 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 WorkingDirectory={app_directory}
+Environment={named_directory}
 ExecStart={start}
+ExecReload={reload}
+TimeoutStartSec=900
 Restart=on-failure
 RestartSec=5
 KillMode=mixed
@@ -86,8 +90,11 @@ class Service:
 
     def install(self, machine: Machine) -> None:
         """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError."""
+        app_directory = named_working_directory()
         unit = _UNIT.format(
-            app_directory=Path.cwd(),
+            app_directory=app_directory,
+            named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
+            reload=_clusterctl_line("--config", str(machine.config_path), "reload", machine.worker_id),
             start=_clusterctl_line("serve", "--dir", str(machine.directory)),
             target="multi-user.target" if self._is_root else "default.target",
         )

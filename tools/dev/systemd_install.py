@@ -57,6 +57,7 @@ def main(arguments: list[str]) -> None:
                 shutil.copyfile(SOURCE / f"fleet-{role}.service", f"/etc/systemd/system/fleet-{role}.service")
                 run(["systemctl", "enable", f"fleet-{role}"], "enabling the service")  # Also reloads the units.
         if (SETTINGS / "worker.env").exists():
+            _prepare_reloads()
             _prepare_sandbox()
         for role, daemon_id in ids.items():
             _start(f"fleet-{role}")
@@ -155,6 +156,13 @@ def _set_variables(path: Path, variables: dict[str, str]) -> None:
     path.touch(0o600)
     kept = [line for line in path.read_text(encoding="utf-8").splitlines() if line.partition("=")[0] not in variables]
     path.write_text("\n".join([*kept, *map("=".join, variables.items()), ""]), encoding="utf-8")
+
+
+def _prepare_reloads() -> None:
+    """Install the unit's reload command, and let the worker read its environment file again."""
+    run(["install", "-m755", SOURCE / "reload", PREFIX], "installing the reload command")
+    shutil.chown(SETTINGS / "worker.env", group="fleet-worker")
+    (SETTINGS / "worker.env").chmod(0o640)
 
 
 def _prepare_sandbox() -> None:

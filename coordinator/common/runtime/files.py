@@ -26,6 +26,15 @@ PRIVATE_DIRECTORY_MODE = 0o700
 """Data files hold job environments, run output and user state, so only their owner may read them."""
 
 
+def named_working_directory() -> str:
+    """Return the working directory as `pwd -L` does, with its links unresolved."""
+    named = os.environ.get("PWD", "")
+    with contextlib.suppress(OSError):
+        if os.path.isabs(named) and os.path.samefile(named, os.curdir):
+            return named
+    return os.getcwd()
+
+
 def make_private_directory(path: Path) -> None:
     """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
     # On Windows, mode 0700 would discard the access that a service's account inherits from the parent.

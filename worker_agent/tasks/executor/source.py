@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.files import named_working_directory
 from worker_agent.process.environment import read_app_environment
 
 
@@ -24,7 +24,7 @@ class AppSource:
 
     def __init__(self, env_file: EnvironmentFile | None) -> None:
         self.env_file = env_file
-        self.directory = _named_working_directory()
+        self.directory = named_working_directory()
         """A path, because a deployment may put another directory there, or point a link in it at a new release."""
 
     def read(self) -> AppEnvironment:
@@ -33,12 +33,3 @@ class AppSource:
         if not os.path.isdir(directory):
             raise ConfigError([f"the app's directory {self.directory} is gone; restore it"])
         return AppEnvironment(directory, read_app_environment(self.env_file))
-
-
-def _named_working_directory() -> str:
-    """Return the working directory as `pwd -L` does, with its links unresolved."""
-    named = os.environ.get("PWD", "")
-    with suppress(OSError):
-        if os.path.isabs(named) and os.path.samefile(named, os.curdir):
-            return named
-    return os.getcwd()

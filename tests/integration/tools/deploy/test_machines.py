@@ -156,6 +156,10 @@ def test_repeating_the_installer_disturbs_nothing(site: Site) -> None:
     first = site.machines[0]
     running = process_ids(first)
     first.run(f"systemctl reload fleet-master fleet-worker; {INSTALL} 10.0.0.1; {INSTALL}")
+    assert "w1: serving version" in first.run("journalctl -u fleet-worker")
+    variables = "/etc/fleet-coordinator/worker.env"
+    first.run(f"echo mistake >> {variables}; systemctl reload fleet-worker", 1)
+    first.run(f"sed -i /^mistake/d {variables}; systemctl is-active fleet-worker")
     site.run("tar -C ~/prod/machines -c 10.0.0.2 | ssh 10.0.0.1 tar -x")
     assert "already has master m1" in first.run(f"{INSTALL} 10.0.0.2", 1)
     assert process_ids(first) == running

@@ -116,13 +116,16 @@ def test_the_guide_under_systemd(network: Network) -> None:
 
 def test_an_app_with_variables_under_sudo(network: Network) -> None:
     """An account without a session installs an app that needs a variable, reloads it, and moves to a new Python."""
-    host = Account(network, "fourth", "ann", "libpam-systemd polkitd").host
+    root = Account(network, "fourth", "root", "libpam-systemd polkitd")
+    host = root.host
+    host.run("useradd -m -g users -s /bin/bash ann")
     host.write("/home/ann/mine.py", _APP_WITH_A_VARIABLE)
     host.run("chmod 644 /home/ann/mine.py")
 
     def as_ann(script: str, status: int = 0) -> str:
         host.write("/srv/script", f"set -a; . /etc/environment; set +a; {CONFIG}\n{script}")
-        return host.run("chmod 644 /srv/script; sudo -iu ann bash -e /srv/script", status)
+        # From within a session, so that sudo does not open one for the account.
+        return root.run("chmod 644 /srv/script; sudo -iu ann bash -e /srv/script", status)
 
     failure = as_ann("GREETING=hush clusterctl serve --app mine:app --install", 1)
     assert "mine.py:5: KeyError: 'GREETING'" in failure
@@ -133,7 +136,16 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     assert "hush" in as_ann(greet)
     assert "in use by the service" in as_ann("clusterctl serve", 1)
 
-    systemctl = "XDG_RUNTIME_DIR=/run/user/$(id -u) systemctl --user"
+    reload = block("deploy/serve.md", "Deploy a change")
+    in_session = "export XDG_RUNTIME_DIR=/run/user/$UID\n"
+    worker = host.run("pgrep -fu ann 'worker-[a]gent'")
+    variables = "~/.local/state/coordinator/serve/worker.env"
+    as_ann(f"{in_session}: > {variables}\n{reload}", 1)
+    assert "KeyError: 'GREETING'" in host.run("journalctl")
+    assert "hush" in as_ann(f"{in_session}systemctl --user is-active fleet; {greet}")
+    assert "hush-2" in as_ann(f"{in_session}echo GREETING=hush-2 > {variables}\n{reload}\n{greet}")
+    assert host.run("pgrep -fu ann 'worker-[a]gent'") == worker
+
     # A new virtual environment, with the packages of this one.
     packages = sysconfig.get_path("purelib")
     scripts = Path(sys.executable).parent
@@ -145,7 +157,7 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
         "done\n"
         "PATH=$PWD/new/bin:$PATH\n" + block("deploy/serve.md", "Upgrade Fleet Coordinator")
     )
-    assert "/home/ann/new/bin/clusterctl" in as_ann(f"{systemctl} show -p ExecStart fleet")
+    assert "/home/ann/new/bin/clusterctl" in as_ann(f"{in_session}systemctl --user show -p ExecStart fleet")
     host.run("pgrep -f '/home/ann/new/bin/worker-[a]gent'")
     assert "hush" in as_ann(greet)
     assert "hush" not in host.run("journalctl _SYSTEMD_USER_UNIT=fleet.service")
