@@ -180,7 +180,7 @@ class Runner:
                         await replay.order.catch_up(
                             f"raises {type(error).__name__}",
                             location=locate_raise(error),
-                            detail=describe_error(error)[:200],
+                            error=describe_error(error)[:200],
                         )
                     raise
                 replay.check()

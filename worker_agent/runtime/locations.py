@@ -48,6 +48,11 @@ def locate_call(handler_task: asyncio.Task[Any]) -> str:
     return _innermost(stack)
 
 
+def locate_here() -> str:
+    """Return the "FILE:LINE" of the app's code that is running in this thread, or ""."""
+    return _innermost(traceback.extract_stack())
+
+
 def locate_raise(error: BaseException) -> str:
     """Return the "FILE:LINE" at which the app's code raised an exception or let it through, or ""."""
     return _innermost(traceback.extract_tb(error.__traceback__))

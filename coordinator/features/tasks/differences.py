@@ -24,6 +24,8 @@ class Difference:
     step: str = ""
     inputs: tuple[str, ...] = ()
     location: str = ""
+    is_exception: bool = False
+    """Whether the handler raises instead of making the recorded call. It is not stored."""
 
 
 def difference_id(task_name: str, summary: str) -> str:

@@ -83,6 +83,8 @@ class Replay:
             on_commit=self._replay_commit,
             on_stuck=self._pause,
         )
+        if inspector:
+            inspector.watch(order, fatal)
         emitter = Emitter(output=output, scopes=scopes, order=order, writer=writer)
         values = RecordedValues(journal=journal, order=order, scopes=scopes, requests=requests, writer=writer)
         commits = Commits(
@@ -331,7 +333,7 @@ class Replay:
             problem = f"another writer changed state key {self.journal.stale_key!r}, and {difference.summary}"
             self._fatal.unwind(StaleRead(f"{problem}; make the tasks serial, or append to a log instead"))
         else:
-            self._fatal.unwind(NonDeterministic(difference, action.detail))
+            self._fatal.unwind(NonDeterministic(difference, action.error))
 
     def _replay_commit(self, record: CallRecord) -> None:
         self.commits.replay(record)

@@ -26,8 +26,8 @@ class Action:
     """"FILE:LINE" in the app's code."""
     identity: CallIdentity | None = None
     """Set if it is a step."""
-    detail: str = ""
-    """More about it, which may quote a user's values."""
+    error: str = ""
+    """Set if it raises: the exception with its message, which may quote a user's values."""
 
 
 def closest_action(missing: CallRecord, actions: Sequence[Action]) -> Action:
@@ -48,7 +48,14 @@ def explain(missing: CallRecord, action: Action) -> Difference:
     else:
         entry = _ENTRY_DESCRIPTIONS.get(missing.kind, "step")
         summary = f"the journal has {entry} {missing.name!r} next, but the handler {action.text}"
-    return Difference(summary=summary, advice=ADVICE, step=missing.name, inputs=inputs, location=action.location)
+    return Difference(
+        summary=summary,
+        advice=ADVICE,
+        step=missing.name,
+        inputs=inputs,
+        location=action.location,
+        is_exception=bool(action.error),
+    )
 
 
 def _changed_inputs(missing: CallRecord, action: Action) -> tuple[str, ...]:

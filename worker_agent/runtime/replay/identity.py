@@ -26,6 +26,8 @@ _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|resp
 """A step whose function is one of these clients' methods is a model call, like one of `ctx.llm`."""
 _LOCAL_MARK = "<"
 """The qualified name of a lambda or a local function contains this, as in "handler.<locals>.send"."""
+FUNCTION_INPUT = "its function"
+"""How `differing_inputs` names a step's function, or the source of a closure."""
 _FUNCTION = "()"
 """The key of a step's function in `CallIdentity.inputs`."""
 _POSITIONS = [f"#{number}" for number in range(1, 13)]
@@ -70,7 +72,7 @@ def fingerprint(value: object) -> str:
 def differing_inputs(recorded: Mapping[str, str], identity: CallIdentity) -> tuple[str, ...]:
     """Return the names of the inputs that a call has changed, added or left out, compared with a recorded one."""
     keys = [key for key in {**identity.inputs, **recorded} if identity.inputs.get(key) != recorded.get(key)]
-    names = {_FUNCTION: "its function"} | _positional_names(identity.function)
+    names = {_FUNCTION: FUNCTION_INPUT} | _positional_names(identity.function)
     # An argument that is now passed by keyword has two keys, and one name.
     return tuple(dict.fromkeys(names.get(key, key) for key in keys))
 

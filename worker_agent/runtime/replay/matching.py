@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 
 class Inspector(Protocol):
-    """Watches a replay that commits nothing, for `clusterctl run --replay`."""
+    """Watches a replay that commits nothing, for `clusterctl run --replay` and `clusterctl rehearse`."""
+
+    def watch(self, order: Order, fatal: Fatal) -> None:
+        """Take the parts that tell how far the replay has come, before it begins."""
 
     def on_match(self, record: CallRecord) -> None:
         """Take note of an entry that the handler has matched."""

@@ -161,7 +161,7 @@ class Order:
             self._queued_callers -= 1
 
     async def catch_up(
-        self, text: str, *, identity: CallIdentity | None = None, location: str = "", detail: str = ""
+        self, text: str, *, identity: CallIdentity | None = None, location: str = "", error: str = ""
     ) -> None:
         """Wait until the replay is over. The arguments describe what the handler does, as an `Action`."""
         # Just after a replay, the calls that have waited for its end go first.
@@ -169,7 +169,7 @@ class Order:
             return
         end_of_replay = self._loop.create_future()
         location = location or locate_call(self._branches.root)
-        self._new_calls[end_of_replay] = Action(text=text, location=location, identity=identity, detail=detail)
+        self._new_calls[end_of_replay] = Action(text=text, location=location, identity=identity, error=error)
         try:
             self._advance()
             await self._branches.block(end_of_replay)

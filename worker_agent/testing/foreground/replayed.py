@@ -10,7 +10,6 @@ An unfinished step that holds recorded calls, such as a graph's run, is entered.
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import os
 import sys
@@ -18,16 +17,11 @@ import tempfile
 import threading
 import traceback
 from collections import deque
-from collections.abc import Coroutine
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
-from msgspec.structs import asdict
-
 from coordinator.api.v1 import task_pb2
-from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -35,42 +29,25 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.tasks.children import Child
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
-from coordinator.features.threads.calls import ThreadCalls
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime import requests
 from worker_agent.runtime.locations import app_frames
-from worker_agent.runtime.replay.inbox import STEP_NAME
+from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord
-from worker_agent.runtime.requests import Invocation, JournalEntry, R, Request
+from worker_agent.runtime.requests import R, Request
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.sdk.app import App
-from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.foreground.effects import EffectGuard
+from worker_agent.testing.foreground.stored import GRAPH_RUN_PREFIX, Reader, StoredTask
 
 VALUE_CHARS_MAX = 100
-GRAPH_RUN_PREFIX = "langgraph run "
-"""Begins the name of the step in which a graph runs."""
-
-
-class _Reader(threading.Thread):
-    """Runs the cluster's client, because the handler's threads cannot connect."""
-
-    def __init__(self) -> None:
-        super().__init__(daemon=True)
-        self._loop = asyncio.new_event_loop()
-
-    def run(self) -> None:
-        self._loop.run_forever()
-
-    async def call(self, work: Coroutine[Any, Any, R]) -> R:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
 
 async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyPrinter, guard: EffectGuard) -> None:
@@ -78,7 +55,8 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
     guard.disconnect()
     locator = job.locator
     cluster = AsyncClusterClient(locator.masters()[0], timeout_s=job.timeout_s, credentials=locator.credentials())
-    (reader := _Reader()).start()
+    reader = Reader()
+    reader.start()
     try:
         task = await reader.call(cluster.task_router.get(job.replayed_id))
         if job.name not in ("", task.name) or job.user not in ("", task.user):
@@ -88,7 +66,9 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         if not task.attempts:
             raise InvalidRequest(f"task {task.id} has never run; see `clusterctl tasks show {task.id}`")
         attempt = max(task.attempts, key=lambda each: (each.outcome in FAILED_OUTCOMES, each.number))
-        await reader.call((recording := _Recording(reader, cluster, task, attempt)).load())
+        stored = StoredTask(reader, cluster, task)
+        recording = _Recording(reader, cluster, stored, attempt)
+        await recording.load()
         printer.note(f"replaying attempt {attempt.number} of {task.name}, which ran version {attempt.app_version}")
         if attempt.error:
             printer.note(f"it ended with {attempt.error}")
@@ -98,10 +78,7 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         inspector = _CallPrinter(may_enter_steps=guard.covers_libraries)
         config = replace(config, sandbox=SandboxSettings())  # So that it asks for one, and stops.
         runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), inspector)
-        key = f"{task.id}.{task.submitted_unix_ms}"
-        invocation = Invocation(task.id, attempt.number, task.name, task.user, task.arguments, key, {}, patience_s=10)
-        invocation = invocation._replace(thread=task.thread, thread_position=task.thread_position)
-        result, *_ = await runner.run(invocation, recording)
+        result, *_ = await runner.run(stored.invocation(attempt.number, patience_s=10), recording)
         printer.finish(json.loads(await load_value(TaskBlobs(recording), result)))
     finally:
         await reader.call(cluster.close())
@@ -129,6 +106,9 @@ class _CallPrinter:
     def __init__(self, *, may_enter_steps: bool) -> None:
         self._may_enter_steps = may_enter_steps
 
+    def watch(self, order: Order, fatal: Fatal) -> None:
+        pass
+
     def on_match(self, record: CallRecord) -> None:
         if record.kind in ("step", "failure", "wake"):
             _show(record.name if record.kind == "wake" else f"{record.kind} {record.name}", record.value)
@@ -146,34 +126,21 @@ class _Recording:
     """The `Runtime` of a replay."""
 
     def __init__(
-        self, reader: _Reader, cluster: AsyncClusterClient, task: task_pb2.TaskInfo, attempt: task_pb2.AttemptInfo
+        self, reader: Reader, cluster: AsyncClusterClient, stored: StoredTask, attempt: task_pb2.AttemptInfo
     ) -> None:
         self._reader = reader
-        self._router = cluster.task_router
         self._state = cluster.state
         self._logs: dict[str, tuple[int, list[str]]] = {}
-        self._task = task
+        self._stored = stored
         self._attempt = attempt
-        self._entries: list[JournalEntry] = []
         self._inputs: dict[tuple[Any, ...], deque[Any]] = {}
-        self._child_ids: dict[str, str] = {}
-        self._uploads = MemoryBlobs()
 
     async def load(self) -> None:
         """Fetch the journal as the attempt left it."""
-        for log in ("steps", "outputs", "lines"):
-            after = 0
-            while page := (await self._router.read_journal(self._task.id, log, after)).entries:
-                after = page[-1].index
-                for entry in page:
-                    if entry.kind == "inputs" and entry.attempt == self._attempt.number:
-                        self._inputs = decode_inputs(entry.value)
-                    elif log != "lines" and entry.kind != "call" and entry.attempt <= self._attempt.number:
-                        self._entries.append(
-                            JournalEntry(*(getattr(entry, name) for name in JournalEntry.__struct_fields__))
-                        )
-                    if entry.child_id and (child := Child.of(entry)):
-                        self._child_ids[child.key] = entry.child_id
+        await self._stored.load(self._attempt.number)
+        for entry in await self._stored.read_log("lines"):
+            if entry.kind == "inputs" and entry.attempt == self._attempt.number:
+                self._inputs = decode_inputs(entry.value)
 
     async def call(self, request: Request[R]) -> R:
         return cast(R, await self._serve(request))
@@ -181,8 +148,8 @@ class _Recording:
     async def _serve(self, request: object) -> object:
         has_failed = self._attempt.outcome in FAILED_OUTCOMES
         match request:
-            case requests.Submit(child) if not has_failed and child.idempotency_key in self._child_ids:
-                return self._child_ids[child.idempotency_key]
+            case requests.Submit(child) if not has_failed and child.idempotency_key in self._stored.child_ids:
+                return self._stored.child_ids[child.idempotency_key]
             case requests.ReadLog(key, start, is_fresh=True):
                 first, entries = self._logs.get(key) or self._logs.setdefault(
                     key, await self._reader.call(self._log(key))
@@ -198,10 +165,9 @@ class _Recording:
                 rule = f"only a failed attempt records its last reads, up to {INPUT_BYTES_MAX >> 10} KiB"
                 stop_replay(f"{' '.join(map(str, asked[:2]))} was not recorded; {rule}")
             case requests.ReadThread():
-                reading = ThreadCalls(self._router, self._task.user).read_range(ThreadRange(**asdict(request)))
-                return base64.b64encode((await self._reader.call(reading)).SerializeToString()).decode()
+                return await self._stored.read_thread(request)
             case requests.ReadJournal():
-                return list(self._entries), ""
+                return list(self._stored.entries), ""
             case requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
                 return None
             case requests.Now() | requests.StartStep():
@@ -210,16 +176,15 @@ class _Recording:
                 return "replay", 0, ""
             case requests.ReserveTokens():
                 stop_replay("this model call is not a step of its own, so it was not recorded")
-            case requests.TakePending(recorded_ids):
-                messages: dict[str, str] = {}
-                for entry in self._entries:
-                    if entry.kind == "step" and entry.name.startswith(STEP_NAME):
-                        messages |= json.loads(await load_value(TaskBlobs(self), entry.value))["messages"]
-                return [(each, messages[each]) for each in recorded_ids]
+            case requests.TakePending():
+                return await self._stored.taken_messages(request, self)
             case requests.OpenBlob() | requests.WriteBlobPart() | requests.FinishBlob():
-                return await self._uploads.serve(request)
-            case requests.ReadBlobPart(user, blob_id, index):
-                return base64.b64encode(await self._read_part(user, blob_id, index)).decode()
+                return await self._stored.uploads.serve(request)
+            case requests.ReadBlobPart():
+                try:
+                    return await self._stored.read_blob_part(request)
+                except CoordinatorError as error:
+                    stop_replay(f"cannot fetch a large value: {error}")
             case requests.Wait("running"):  # Another branch has not reached its end yet.
                 return await asyncio.Event().wait()
             case requests.Wait(signals=signals):
@@ -234,15 +199,6 @@ class _Recording:
 
     async def _log(self, key: str) -> tuple[int, list[str]]:
         """Return the first position and the entries of a log, up to where the attempt left it if that is known."""
-        pages = [page async for page in self._state.pages(self._task.user, key)]
+        pages = [page async for page in self._state.pages(self._stored.task.user, key)]
         first, entries = pages[0].start if pages else 0, [each.decode() for page in pages for each in page.values]
         return first, entries[: max(0, ends[0] - first)] if (ends := self._inputs.get(("end", key))) else entries
-
-    async def _read_part(self, user: str | None, blob_id: str, index: int) -> bytes:
-        with suppress(KeyError):
-            return await self._uploads.read_part(blob_id, index)
-        try:
-            blobs = self._router.blobs(self._task.user if user is None else user)
-            return await self._reader.call(blobs.read_part(blob_id, index))
-        except CoordinatorError as error:
-            stop_replay(f"cannot fetch a large value: {error}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -14,6 +15,7 @@ from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.dev.local_cluster import LocalCluster
+from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.frameworks.threads import TURNS, outline
 from tests.support.cluster import unique_name
@@ -169,6 +171,36 @@ def test_a_kill_repeats_nothing_finished(cluster: LocalCluster, client: ClusterC
         cluster.start(["w1"])
         cluster.wait_ready()
         wait_for_instances(cluster)
+
+
+def test_a_rehearsal_of_the_same_code_continues_every_turn(
+    cluster: LocalCluster, client: ClusterClient, model: ScriptedModel
+) -> None:
+    """Of each framework, one turn waits for an approval, and one is in a tool. No model or tool is called again."""
+    jobs, tasks = [], []
+    for name in (*TURNS, *CHATS, "langgraph_invoke", "langgraph_blocking"):
+        for last_tool in ("pay", "work"):
+            job = unique_name("job")
+            message = script(job, [call("work", place=f"{job}/first")], [call(last_tool, place=f"{job}/last")], "done")
+            model.hold(f"{job}/last")
+            if name in TURNS:
+                task = client.threads.post(name, message, user=job, thread="a")
+            else:
+                task = client.tasks.submit(name, {"message": message}, user=job)
+            if last_tool == "pay":
+                wait_until(lambda: task.get().wait.signals, "it asks")  # noqa: B023
+            else:
+                model.wait_held(f"{job}/last")
+            jobs.append(job)
+            tasks.append(task)
+    visits = [model.visits(job) for job in jobs]
+
+    report = json.loads(clusterctl(cluster, f"rehearse {cluster.config.worker.app} -o json"))
+
+    assert report["would_continue"] == report["tried"] >= len(tasks), report
+    assert [model.visits(job) for job in jobs] == visits
+    for task in tasks:
+        task.cancel()
 
 
 @pytest.mark.behaviour

@@ -1,0 +1,51 @@
+"""clusterctl rehearse: forecast which tasks a new version of the app would pause."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import click
+
+from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.features.tasks.rehearsal import rehearse as rehearsal
+from coordinator.features.tasks.rehearsal.job import AppCode
+from coordinator.features.tasks.rehearsal.report import report_text, report_to_plain
+
+EXIT_WOULD_PAUSE = 5
+
+
+@click.command(cls=Command)
+@click.argument("app", metavar="MODULE:APP")
+@click.option(
+    "--tasks",
+    "count",
+    type=click.IntRange(min=1),
+    default=rehearsal.TASKS_DEFAULT,
+    show_default=True,
+    help="Replay at most this many.",
+)
+@click.option("--run-hooks", "runs_hooks", is_flag=True, help="Let the app's startup hooks connect and write.")
+@pass_session
+def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
+    """Check whether the code in this directory could continue the cluster's unfinished tasks.
+
+    It replays the journals of a sample of them. No step or model call runs, and nothing is written. The output has task
+    ids and names from your code, and no user's values.
+
+    Exits with status 5 if a task would pause, and 1 if the app cannot be imported. Tasks that could not be checked, or
+    are paused already, do not change the status.
+
+    \b
+    Examples:
+      clusterctl rehearse my_agent:app
+      clusterctl rehearse my_agent:app --tasks 1000 -o json
+    """
+    code = AppCode(app=app, directory=os.getcwd(), interpreter=sys.executable)
+    config = session.load_config()
+    chosen = rehearsal.take_sample(session, count)
+    hash_seed = config.tasks.hash_seed if config else 0
+    report = rehearsal.rehearse(session, code, chosen, hash_seed=hash_seed, runs_hooks=runs_hooks)
+    session.show(report_to_plain(report), lambda: report_text(report))
+    if report.is_refused:
+        raise click.exceptions.Exit(EXIT_WOULD_PAUSE)

@@ -1,0 +1,199 @@
+"""Run a rehearsal: list the tasks that are under way, choose some, and have another process replay them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
+from coordinator.common.console.session import Session
+from coordinator.common.model.errors import ConfigError, TaskNotFound
+from coordinator.common.rpc.connection import Connection
+from coordinator.common.runtime.files import TEMPORARY_VARIABLES
+from coordinator.features.tasks import model
+from coordinator.features.tasks.client import open_router
+from coordinator.features.tasks.rehearsal import sample
+from coordinator.features.tasks.rehearsal.job import Answer, AppCode, Failure, Job, Verdict
+from coordinator.features.tasks.rehearsal.report import Report, add_verdicts
+
+TASKS_DEFAULT = 200
+JOURNALS_PER_TASK = 4
+"""For each task that is replayed, this many have their steps compared."""
+DURATION_S_PER_TASK = 0.075
+DURATION_S_MIN = 15
+"""With the listing and the import, the default sample then leaves a reload well within 30 s."""
+IMPORT_S_MAX = 120
+LIST_PAGES_MAX = 3
+CALLS_IN_FLIGHT_MAX = 32
+ERROR_CHARS_MAX = 2_000
+
+
+class CannotRehearse(ConfigError):
+    """The app could not be loaded here, so no task was replayed."""
+
+
+class Sample(NamedTuple):
+    """The tasks to replay."""
+
+    tasks: list[TaskInfo]
+    under_way: int
+    warnings: list[str]
+
+
+class _Tasks:
+    """Reads the cluster's tasks."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._thread = connection.thread
+        self._router = connection.shared(open_router)
+
+    def take_sample(self, count: int) -> Sample:
+        return self._thread.run(self._take_sample(count))
+
+    def has_moved_on(self, task: TaskInfo) -> bool:
+        """Return whether a task has finished, or has woken up, since it was listed."""
+        try:
+            now = self._thread.run(self._router.get(task.id))
+        except TaskNotFound:
+            return True
+        has_woken = sample.is_running_code(now) and not sample.is_running_code(task)
+        return now.state in model.FINAL_STATES or (has_woken and not now.is_paused)
+
+    async def _take_sample(self, count: int) -> Sample:
+        started, warnings = await self._list_started()
+        to_read = sample.choose_to_read(started, JOURNALS_PER_TASK * count)
+        journals: dict[str, Sequence[JournalEntry]] = {}
+        in_flight = asyncio.Semaphore(CALLS_IN_FLIGHT_MAX)
+
+        async def read(task: TaskInfo) -> None:
+            async with in_flight:
+                with suppress(TaskNotFound):
+                    journals[task.id] = (await self._router.read_journal(task.id, "steps")).entries
+
+        await asyncio.gather(*map(read, to_read))
+        found = [task for task in to_read if task.id in journals]
+        return Sample(sample.choose_to_replay(found, journals, count), len(started), warnings)
+
+    async def _list_started(self) -> tuple[list[TaskInfo], list[str]]:
+        """Return the unfinished tasks that have had an attempt, and why some may be missing."""
+        states = [task_pb2.TASK_STATE_WAITING, task_pb2.TASK_STATE_RUNNING]
+        request = task_pb2.ListTasksRequest(states=states, limit=model.LIST_TASKS_MAX)
+        tasks: dict[str, TaskInfo] = {}
+        silent_shards: set[int] = set()
+        warnings = []
+        for _ in range(LIST_PAGES_MAX):
+            page = await self._router.list_tasks(request)
+            tasks.update((task.id, task) for task in page.tasks)
+            silent_shards.update(page.silent_shards)
+            if not page.is_truncated or not page.tasks:
+                break
+            request.until_unix_ms = page.tasks[-1].submitted_unix_ms
+        else:
+            warnings.append(f"the sample is from the newest {len(tasks):,} unfinished tasks, and there are more")
+        if silent_shards:
+            warnings.append(f"{len(silent_shards)} shards did not answer, so their tasks were not tried")
+        return [task for task in tasks.values() if task.attempts], warnings
+
+
+def take_sample(session: Session, count: int = TASKS_DEFAULT) -> Sample:
+    """Choose up to `count` tasks. Raises CoordinatorError, such as Forbidden if the caller may not read journals."""
+    return session.client(_Tasks).take_sample(count)
+
+
+def rehearse(session: Session, code: AppCode, chosen: Sample, *, hash_seed: int, runs_hooks: bool = False) -> Report:
+    """Replay a sample with some code.
+
+    Args:
+        session: Its credentials read the tasks.
+        code: What to import.
+        chosen: From `take_sample`.
+        hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
+        runs_hooks: Let the app's startup hooks have their effects.
+
+    Raises:
+        CannotRehearse: The app could not be imported.
+    """
+    job = Job(
+        config_path=os.fspath(session.config_path) if session.config_path else None,
+        addresses=session.addresses,
+        certificate_directory=os.fspath(session.certificate_directory) if session.certificate_directory else None,
+        identity_name=session.identity_name,
+        timeout_s=session.timeout_s,
+        code=code,
+        task_ids=[task.id for task in chosen.tasks],
+        duration_s_max=max(DURATION_S_MIN, DURATION_S_PER_TASK * len(chosen.tasks)),
+        runs_hooks=runs_hooks,
+    )
+    verdicts = _run_process(job, hash_seed)
+    tasks = session.client(_Tasks)
+    for task in chosen.tasks:
+        verdict = verdicts.get(task.id)
+        if verdict is None:
+            reason = "its replay did not finish in time"
+            verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
+        elif verdict.difference and tasks.has_moved_on(task):
+            # What the replay has read of its state may be newer than its journal.
+            reason = "it went on during the rehearsal"
+            verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
+    report = Report(under_way=chosen.under_way, warnings=list(chosen.warnings))
+    add_verdicts(report, chosen.tasks, verdicts)
+    return report
+
+
+def _run_process(job: Job, hash_seed: int) -> dict[str, Verdict]:
+    """Return the verdicts that the process has reached, by task id. Raises CannotRehearse."""
+    # Whatever it stores of a user, such as a workspace, is removed however it ends.
+    with (
+        tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch,
+        tempfile.TemporaryFile() as answers,
+        tempfile.TemporaryFile() as errors,
+    ):
+        # The app's other variables are set later, because they could lead the process to another cluster.
+        environment = os.environ | dict.fromkeys(TEMPORARY_VARIABLES, scratch) | {"PYTHONHASHSEED": str(hash_seed)}
+        if "PYTHONPATH" in job.code.variables:
+            entries = filter(None, job.code.variables["PYTHONPATH"].split(os.pathsep))
+            environment["PYTHONPATH"] = os.pathsep.join(str(Path(job.code.directory, each)) for each in entries)
+        command = [job.code.interpreter, "-P", "-m", "worker_agent.testing.rehearsal"]
+        try:
+            process = subprocess.run(
+                command,
+                input=msgspec.json.encode(job),
+                stdout=answers,
+                stderr=errors,
+                env=environment,
+                timeout=IMPORT_S_MAX + job.duration_s_max,
+                check=False,
+            )
+            ending = f"exited with status {process.returncode}" if process.returncode else ""
+        except subprocess.TimeoutExpired as error:
+            ending = f"did not finish within {error.timeout:.0f} s"
+        except OSError as error:
+            raise CannotRehearse([f"cannot start {job.code.interpreter}: {error.strerror}"]) from None
+        answers.seek(0)
+        errors.seek(0)
+        verdicts = _decode_answers(answers.read())
+        if ending and not verdicts:
+            # The process closes this stream before it runs a handler, so it has no user's values.
+            output = errors.read().decode(errors="replace")[-ERROR_CHARS_MAX:]
+            raise CannotRehearse([f"the process that imports {job.code.app} {ending}", *output.splitlines()])
+    return verdicts
+
+
+def _decode_answers(output: bytes) -> dict[str, Verdict]:
+    verdicts = {}
+    complete_lines = output.split(b"\n")[:-1]
+    for line in complete_lines:
+        answer: Answer = msgspec.json.decode(line, type=Answer)
+        if isinstance(answer, Failure):
+            raise CannotRehearse([answer.message])
+        verdicts[answer.task_id] = answer
+    return verdicts

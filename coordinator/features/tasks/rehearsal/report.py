@@ -1,0 +1,133 @@
+"""Count a rehearsal's verdicts, and decide whether they refuse a deployment. Pure.
+
+The invariant: only a difference refuses, and only if the deployment would cause a pause. So the task must not be paused
+already, and the difference must not be in doubt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+
+from coordinator.api.v1.task_pb2 import TaskInfo
+from coordinator.common.console.output import join_lines, join_sections
+from coordinator.common.console.structure import Plain
+from coordinator.features.tasks.differences import Difference, difference_id
+from coordinator.features.tasks.rehearsal.job import Verdict
+from coordinator.features.tasks.rehearsal.sample import is_running_code
+
+GROUPS_SHOWN_MAX = 10
+_STILL_RUNNING = "it is running now, and meets the new code only if it waits or is retried"
+
+
+@dataclass(kw_only=True)
+class Group:
+    """Tasks with the same name and verdict."""
+
+    name: str
+    example: str
+    """The id of one of them."""
+    count: int = 1
+    reason: str = ""
+    """See `Verdict`."""
+    difference_id: str = ""
+    difference: Difference | None = None
+
+
+@dataclass(kw_only=True)
+class Report:
+    """The result of a rehearsal. Each task that was tried is in `would_continue` or in one group."""
+
+    under_way: int
+    """The tasks that have started and not finished, from which the sample was taken."""
+    tried: int = 0
+    would_continue: int = 0
+    would_resume: int = 0
+    """Those of `would_continue` that are paused now."""
+    would_pause: list[Group] = field(default_factory=list)
+    may_pause: list[Group] = field(default_factory=list)
+    stay_paused: list[Group] = field(default_factory=list)
+    not_checked: list[Group] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """Why the sample may have missed tasks."""
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a deployment should not go ahead."""
+        return bool(self.would_pause)
+
+
+def add_verdicts(report: Report, tasks: Sequence[TaskInfo], verdicts: Mapping[str, Verdict]) -> None:
+    """Count the verdict of each task."""
+    for task in tasks:
+        verdict = verdicts[task.id]
+        report.tried += 1
+        if verdict.outcome == "continues":
+            report.would_continue += 1
+            if task.is_paused:
+                report.would_resume += 1
+            continue
+        group = Group(name=task.name, example=task.id, reason=verdict.reason)
+        if verdict.difference is None:
+            _merge(report.not_checked, group)
+            continue
+        group.difference = verdict.difference
+        group.difference_id = difference_id(task.name, verdict.difference.summary)
+        if task.is_paused:
+            _merge(report.stay_paused, group)
+        elif verdict.reason or is_running_code(task):
+            group.reason = verdict.reason or _STILL_RUNNING
+            _merge(report.may_pause, group)
+        else:
+            _merge(report.would_pause, group)
+
+
+def _merge(groups: list[Group], new: Group) -> None:
+    for group in groups:
+        if (group.name, group.reason, group.difference_id) == (new.name, new.reason, new.difference_id):
+            group.count += 1
+            return
+    groups.append(new)
+
+
+def report_to_plain(report: Report) -> dict[str, Plain]:
+    """Convert a report for `-o json` and `-o yaml`."""
+    fields = msgspec.json.decode(msgspec.json.encode(report))  # YAML has no tuples.
+    return {"is_refused": report.is_refused, **fields}
+
+
+def report_text(report: Report) -> str:
+    """Format a report as a line of totals, and a paragraph for each group."""
+    warnings = [f"warning: {each}" for each in report.warnings]
+    if not report.under_way:
+        return join_lines("no task is under way, so there is nothing to rehearse", *warnings)
+    totals = [f"{report.would_continue:,} would continue"]
+    if report.would_resume:
+        totals[0] += f" ({report.would_resume:,} of them paused now)"
+    paragraphs = []
+    for label, groups in (
+        ("would pause", report.would_pause),
+        ("may pause", report.may_pause),
+        ("would stay paused", report.stay_paused),
+        ("not checked", report.not_checked),
+    ):
+        if groups or groups is report.would_pause or groups is report.not_checked:
+            totals.append(f"{sum(group.count for group in groups):,} {label}")
+        largest_first = sorted(groups, key=lambda group: group.count, reverse=True)
+        paragraphs += [_group_text(label, group) for group in largest_first[:GROUPS_SHOWN_MAX]]
+        if len(groups) > GROUPS_SHOWN_MAX:
+            paragraphs.append(f"{label}: {len(groups) - GROUPS_SHOWN_MAX} more groups; see -o json")
+    heading = f"tried {report.tried:,} of {report.under_way:,} tasks under way: {', '.join(totals)}"
+    return join_sections(join_lines(heading, *warnings), *paragraphs)
+
+
+def _group_text(label: str, group: Group) -> str:
+    lines = [f"{label}: {group.count:,} of task {group.name}, such as {group.example}"]
+    if group.difference:
+        lines.append(f"  {group.difference.summary}")
+        lines.append(f"  at {group.difference.location} (difference {group.difference_id})")
+    if group.reason:
+        lines.append(f"  {group.reason}")
+    return join_lines(*lines)

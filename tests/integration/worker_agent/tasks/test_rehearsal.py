@@ -1,0 +1,196 @@
+"""`clusterctl rehearse` forecasts what new code would do to the tasks that wait in a real cluster."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.client import TaskHandle
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.cli.rehearse import EXIT_WOULD_PAUSE
+from tests.support.access import clusterctl
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.testing import StandInModel
+
+pytestmark = pytest.mark.full
+
+CARD = "4111-1111"
+APP = """
+import asyncio, socket
+from pathlib import Path
+from worker_agent import App, BlockingContext, Context
+
+app = App()
+RATES = {"EUR": 1}
+
+def charge(card: str, amount: int) -> str:
+    return f"charged {card}"
+
+@app.task
+async def order(ctx: Context, card: str) -> None:
+    print(card)
+    await ctx.step("charge", charge, card, 5 * RATES["EUR"])
+    await ctx.wait_for("approval")
+
+@app.task
+def plain(ctx: BlockingContext) -> None:
+    ctx.step("charge", charge, "plain", 1)
+    ctx.sleep(9_999)
+
+@app.task(serial="thread")
+async def chat(ctx: Context, messages: list[dict]) -> str:
+    reply = await ctx.llm.chat(messages, stream=True)
+    if messages[-1]["content"] == "book":
+        await ctx.take_pending()
+        await ctx.wait_for("booking", senders="user", prompt="Book it?")
+    return reply.text
+
+@app.task
+async def parent(ctx: Context) -> None:
+    await ctx.submit("child", {"name": "later"}, delay_s=9_999)
+    await asyncio.gather(*(ctx.call("child", {"name": name}) for name in {"a", "b", "c"}))
+
+@app.task
+async def child(ctx: Context, name: str) -> None:
+    await ctx.step("order", charge, " ".join({"one", "two", "three", "four", "five", "six"}), 1)
+    await ctx.wait_for("go")
+
+@app.task
+async def files(ctx: Context) -> None:
+    await ctx.state.append("log", "entry")
+    await ctx.state.put("count", await ctx.state.get("count", 0) + 1)
+    await ctx.blobs.put("photo", b"x" * 300_000)
+    async with ctx.workspace_path() as path:
+        await ctx.step("write", lambda: (path / "note").write_text("hello"))
+        text = (path / "note").read_text()
+    await ctx.sleep(0.01)
+    size = len(await ctx.blobs.get("photo"))
+    large = await ctx.step("large", lambda: text * 100_000)
+    await ctx.step("sum", charge, large, size + len(await ctx.state.tail("log", 5)))
+    await ctx.schedule("remind", "plain", every_s=9_999)
+    await ctx.wait_for("go")
+
+@app.task(timeout_s=9_999)
+async def busy(ctx: Context) -> None:
+    await ctx.step("begin", charge, "busy", 1)
+    await ctx.step("hold", asyncio.sleep, 9_999)
+"""
+STARTED = 9
+"""One task for each handler, and three children."""
+CHARGE = '    await ctx.step("charge", charge, card'
+
+
+@dataclass
+class Site:
+    """A cluster with one task of each kind under way."""
+
+    cluster: LocalCluster
+    model: StandInModel
+    order: TaskHandle[Any]
+
+
+Rehearse = Callable[..., dict[str, Any]]
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    directory = tmp_path_factory.mktemp("rehearsal")
+    (directory / "shop.py").write_text(APP)
+    with StandInModel(default="Hello.") as model, pytest.MonkeyPatch.context() as patch:
+        for name, value in model.environment.items():
+            patch.setenv(name, value)
+        with app_cluster(directory, "shop:app", workers=1, stop_grace_s=0.1) as cluster:
+            client = cluster.client()
+            client.threads.post("chat", "hi", user="ann", thread="trip").result(WAIT_S)
+            client.threads.post("chat", "book", user="ann", thread="trip")
+            order = client.tasks.submit("order", {"card": CARD}, user="ann")
+            for name in ("plain", "parent", "files"):
+                client.tasks.submit(name, user="bob")
+            busy = client.tasks.submit("busy")
+
+            def waiting_count() -> int:
+                waits = [task.wait for task in client.tasks.list().tasks]
+                return sum(bool(wait.signals or wait.children) for wait in waits)
+
+            wait_until(lambda: waiting_count() == STARTED - 2 and list(busy.steps()), "the tasks wait")
+            yield Site(cluster, model, order)
+
+
+@pytest.fixture
+def rehearse(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rehearse:
+    """Return a function that rehearses some source from another directory, as CI would."""
+    monkeypatch.chdir(tmp_path)
+
+    def run(source: str, options: str = "", status: int = 0) -> dict[str, Any]:
+        (tmp_path / "new_shop.py").write_text(source)
+        output = clusterctl(site.cluster, f"rehearse new_shop:app -o json {options}", status)
+        assert CARD not in output
+        report: dict[str, Any] = json.loads(output)
+        return report
+
+    return run
+
+
+def test_compatible_code_continues_every_task_without_effects(site: Site, rehearse: Rehearse) -> None:
+    """A step's body may change, a read may be added, and so may a step behind `ctx.patched` or after the wait."""
+    new = APP.replace('return f"charged {card}"', "raise SystemExit")
+    added = '    await ctx.state.get("new")\n    if await ctx.patched("tax"):\n        await ctx.step("tax", int)\n'
+    new = new.replace(CHARGE, added + CHARGE)
+    requests_before = len(site.model.requests)
+    report = rehearse(new)
+    assert (report["tried"], report["would_continue"]) == (STARTED, STARTED), report
+    assert len(site.model.requests) == requests_before
+    assert [step.name for step in site.order.steps()] == ["charge"]
+
+
+def test_a_changed_argument_refuses_and_is_explained(site: Site, rehearse: Rehearse) -> None:
+    """A task that is running would finish on the old code, so its difference is only a warning."""
+    new = APP.replace("5 * RATES", "6 * RATES").replace('"begin"', '"start"')
+    report = rehearse(new, status=EXIT_WOULD_PAUSE)
+    (pause,) = report["would_pause"]
+    assert (pause["name"], pause["example"], pause["difference"]["inputs"]) == ("order", site.order.id, ["amount"])
+    assert pause["difference"]["location"] == "new_shop.py:15"
+    assert [each["name"] for each in report["may_pause"]] == ["busy"]
+    assert report["would_continue"] == STARTED - 2
+
+
+def test_an_effect_outside_a_step_is_refused_and_spoils_no_other_replay(rehearse: Rehearse, tmp_path: Path) -> None:
+    """The handler catches the refusal and takes another path, which must not count as a difference."""
+    effect = "    try:\n        Path(card).touch()\n    except BaseException:\n        return\n"
+    report = rehearse(APP.replace(CHARGE, effect + CHARGE).replace("def plain(", "def renamed("))
+    reasons = {each["name"]: each["reason"] for each in report["not_checked"]}
+    assert reasons["order"].endswith("outside a step, at new_shop.py:16")
+    assert reasons["plain"] == "this app has no task of that name"
+    assert not (tmp_path / CARD).exists()
+    assert report["would_continue"] == STARTED - 2
+
+
+def test_a_hook_that_connects_causes_no_refusal(site: Site, rehearse: Rehearse) -> None:
+    """The handler lacks what the hook would have loaded, unless the operator lets it run."""
+    port = site.model.url.rpartition(":")[2]
+    hook = f"""
+RATES.clear()
+
+@app.on_startup
+def load_rates() -> None:
+    socket.create_connection(("127.0.0.1", {port})).close()
+    RATES["EUR"] = 1
+"""
+    (doubtful,) = rehearse(APP + hook)["may_pause"]
+    assert doubtful["difference"]["summary"].endswith("raises KeyError")
+    assert "startup hook" in doubtful["reason"]
+    assert rehearse(APP + hook, "--run-hooks")["would_continue"] == STARTED
+
+
+def test_an_app_that_cannot_be_imported_is_an_error(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "broken.py").write_text("import missing_library\n")
+    assert "broken.py:1: ModuleNotFoundError" in clusterctl(site.cluster, "rehearse broken:app", 1)

@@ -1,0 +1,1 @@
+"""The process in which `clusterctl rehearse` imports an app, and replays real tasks without effects."""

@@ -1,0 +1,203 @@
+"""Replay one task as its next attempt would, up to the first thing that would be new.
+
+The invariant: a trial changes nothing, and reports a difference only if the replay itself raises `NonDeterministic`.
+Where a trial has to stop before the end of the journal, the task is not checked.
+
+Unlike `clusterctl run --replay`, which shows a past attempt, a trial reads the user's current state where the journal
+has no answer, because the next attempt would.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn, cast
+
+from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.tasks.differences import Difference
+from coordinator.features.tasks.rehearsal.job import Outcome, Verdict
+from worker_agent.errors import NonDeterministic
+from worker_agent.handler.runner import Runner
+from worker_agent.runtime import requests
+from worker_agent.runtime.locations import locate_raise
+from worker_agent.runtime.replay.fatal import Fatal
+from worker_agent.runtime.replay.identity import FUNCTION_INPUT
+from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.order import Order
+from worker_agent.runtime.replay.records import CallRecord
+from worker_agent.runtime.requests import R, Request
+from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log
+from worker_agent.testing.foreground.stored import GRAPH_RUN_PREFIX, StoredTask
+
+BLOCKED_S = 0.01
+"""After this long, a blocked replay asks to `Linger`, and the next trial starts. That decides nothing."""
+_HOOKS_DOUBT = "the cause may be that a startup hook could not run without effects; see --run-hooks"
+
+ReadUserState = Callable[[str, ReadRequest | ScanRequest], Awaitable[Any]]
+
+
+class _Stopped(BaseException):
+    """Unwinds a handler whose trial has its verdict."""
+
+
+class Trial:
+    """The `Runtime` and the `Inspector` of one replay.
+
+    Args:
+        stored: The task, with its journal loaded.
+        read_state: Sends a read of a user's state to the cluster.
+        out_of_patience: Set when the replays that are still blocked should give up.
+        may_enter_steps: Whether the kernel refuses the effects of an unfinished step that has recorded calls inside.
+        have_hooks_run: Whether the app is in the state in which a worker would have it.
+    """
+
+    def __init__(
+        self,
+        stored: StoredTask,
+        *,
+        read_state: ReadUserState,
+        out_of_patience: asyncio.Event,
+        may_enter_steps: bool,
+        have_hooks_run: bool,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.verdict: asyncio.Future[Verdict] = self._loop.create_future()
+        self.is_blocked: asyncio.Future[None] = self._loop.create_future()
+        """Done once the handler has waited for an entry that it does not match."""
+        self._stored = stored
+        self._read_state = read_state
+        self._out_of_patience = out_of_patience
+        self._may_enter_steps = may_enter_steps
+        self._have_hooks_run = have_hooks_run
+        self._reads = Reads()
+        self._has_entered_graph = False
+
+    async def run(self, runner: Runner) -> None:
+        """Run the handler until there is a verdict. The runner's inspector must be this trial."""
+        attempt = self._stored.task.attempts[-1].number + 1
+        invocation = self._stored.invocation(attempt, patience_s=BLOCKED_S)._replace(was_paused=True)
+        running = asyncio.current_task()
+        assert running is not None
+        self.verdict.add_done_callback(lambda _: running.cancel())
+        try:
+            await runner.run(invocation, self)
+        except NonDeterministic as error:
+            self._differs(error.difference)
+        except BaseException as error:
+            place = locate_raise(error)
+            self._decide(
+                "not_checked", reason=f"the handler raises {type(error).__name__}" + (place and f" at {place}")
+            )
+        else:
+            self._decide("continues")
+
+    # The verdict
+
+    def stop_soon(self, reason: str) -> None:
+        """Like `_stop`, from any thread."""
+        self._loop.call_soon_threadsafe(self._stop, reason)
+
+    def _stop(self, reason: str) -> None:
+        """End the trial before something new. `reason` says what that is, in case the replay is not over."""
+        if isinstance(self._fatal.error, NonDeterministic):
+            self._differs(self._fatal.error.difference)
+        elif self._fatal.error:
+            self._decide("not_checked", reason=f"its attempt would end with {type(self._fatal.error).__name__}")
+        elif self._order.is_replaying:
+            self._decide("not_checked", reason=reason)
+        else:
+            self._decide("continues")
+
+    def _stop_and_unwind(self, reason: str) -> NoReturn:
+        self._stop(reason)
+        raise _Stopped
+
+    def _differs(self, difference: Difference) -> None:
+        # Without its hooks, a handler lacks a client or a setting. It then raises, or passes something else to a step.
+        has_other_arguments = any(name != FUNCTION_INPUT for name in difference.inputs)
+        is_in_doubt = not self._have_hooks_run and (difference.is_exception or has_other_arguments)
+        self._decide("differs", difference=difference, reason=_HOOKS_DOUBT if is_in_doubt else "")
+
+    def _decide(self, outcome: Outcome, *, difference: Difference | None = None, reason: str = "") -> None:
+        """Keep the first verdict. A handler that catches `_Stopped` goes on in a way that the real task would not."""
+        if not self.verdict.done():
+            verdict = Verdict(task_id=self._stored.task.id, outcome=outcome, difference=difference, reason=reason)
+            self.verdict.set_result(verdict)
+
+    # The inspector
+
+    def watch(self, order: Order, fatal: Fatal) -> None:
+        self._order = order
+        self._fatal = fatal
+
+    def on_match(self, record: CallRecord) -> None:
+        pass
+
+    def before_step(self, call: CallRecord, journal: Journal) -> None:
+        # A graph compares itself with its checkpoint before it starts a node, and the trial stops at that start.
+        is_graph = call.name.startswith(GRAPH_RUN_PREFIX)
+        if not is_graph and not (call.path in journal.unfinished and self._order.is_replaying):
+            self._stop_and_unwind("a step would run again")
+        if not self._may_enter_steps:
+            self._decide("not_checked", reason="it is inside a step, and entering that needs Linux with Landlock")
+        if self.verdict.done():
+            raise _Stopped
+        self._has_entered_graph = self._has_entered_graph or is_graph
+
+    # The runtime
+
+    async def call(self, request: Request[R]) -> R:
+        if not self.verdict.done():
+            try:
+                return cast(R, await self._serve(request))
+            except CoordinatorError as error:
+                self._decide("not_checked", reason=f"a read from the cluster failed with {type(error).__name__}")
+        raise _Stopped
+
+    async def _serve(self, request: object) -> object:
+        stored = self._stored
+        match request:
+            case requests.ReadJournal():
+                return list(stored.entries), ""
+            case requests.Linger():
+                if not self.is_blocked.done():
+                    self.is_blocked.set_result(None)
+                await self._out_of_patience.wait()
+                return None
+            case requests.StartStep() if self._has_entered_graph:
+                self._stop_and_unwind("a node of its graph would run")
+            case requests.Now() | requests.StartStep():
+                return time.time_ns() // 1_000_000
+            case requests.Append() | requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
+                return None
+            case requests.ReserveTokens(record=None):  # ctx.quota.reserve, around steps that may be recorded.
+                return "rehearsal", 0, ""
+            case requests.Submit(child) if child.idempotency_key in stored.child_ids:
+                return stored.child_ids[child.idempotency_key]
+            case requests.TakePending():
+                return await stored.taken_messages(request, self)
+            case requests.OpenBlob() | requests.WriteBlobPart() | requests.FinishBlob():
+                return await stored.uploads.serve(request)
+            case requests.ReadBlobPart():
+                return await stored.read_blob_part(request)
+            case requests.ReadThread():
+                return await stored.read_thread(request)
+            case requests.ReadState(key):
+                response = await self._send(ReadRequest(keys=[key]))
+                return response.items[0].value.decode() if response.items else None
+            case requests.ReadLog(is_fresh=is_fresh):
+                return await read_log(self._send, request, Reads() if is_fresh else self._reads)
+            case requests.ReadKeys(prefix):
+                return await read_keys(self._send, prefix, self._reads)
+            case requests.StartSandbox():
+                self._stop_and_unwind("it runs a program outside a step")
+            case requests.CacheVersion() | requests.CacheInvalidate():
+                self._stop_and_unwind("it uses ctx.cache outside a step")
+            case requests.ReserveTokens():
+                self._stop_and_unwind("it calls a model outside a step")
+        self._stop_and_unwind(f"it needs an answer that was not recorded ({type(request).__name__})")
+
+    async def _send(self, request: ReadRequest | ScanRequest) -> Any:
+        return await self._read_state(self._stored.task.user, request)
