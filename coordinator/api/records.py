@@ -2471,6 +2471,13 @@ class WorkerApp(Record, proto="app.WorkerApp"):
     """The version's tasks and pipelines."""
     outdated_attempts: int = 0
     """The attempts that still run in the processes of earlier versions, including residents."""
+    hash_seed: int = 0
+    """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is
+    logged."""
+    user_id: int = 0
+    """The account that runs it; 0 on Windows."""
+    group_ids: Sequence[int] = field(default_factory=list)
+    """That account's groups, with the primary one first; empty on Windows."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

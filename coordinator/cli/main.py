@@ -47,11 +47,11 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "chat", "tasks", "reload", "status", "ui"),
+    "Everyday": ("dev", "run", "chat", "tasks", "rehearse", "reload", "status", "ui"),
     "Users and their data": (
         "users", "threads", "state", "blobs", "secrets", "schedules", "channels", "residents", "quota",
     ),
-    "Work and scaling": ("rehearse", "queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
+    "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
     "Monitoring": ("doctor", "health", "events", "alerts", "metrics"),
     "Machines and shards": ("nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "wait"),
     "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),

@@ -132,11 +132,6 @@ FEATURES: tuple[Feature, ...] = (
             CliCommand("tasks", "coordinator.features.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
             CliCommand("run", "coordinator.features.tasks.cli.run:run", "Run or replay one task in the foreground."),
             CliCommand(
-                "rehearse",
-                "coordinator.features.tasks.cli.rehearse:rehearse",
-                "Check whether new code could continue the unfinished tasks.",
-            ),
-            CliCommand(
                 "queues",
                 "coordinator.features.tasks.cli.queues:queues",
                 "Inspect task queues, and run dead letters again or drop them.",
@@ -155,6 +150,11 @@ FEATURES: tuple[Feature, ...] = (
                 "reload",
                 "coordinator.features.deployments.cli:reload",
                 "Deploy a new version of the app, without an outage.",
+            ),
+            CliCommand(
+                "rehearse",
+                "coordinator.features.deployments.rehearsal.cli:rehearse",
+                "Check whether new code could continue the unfinished tasks.",
             ),
         ),
     ),

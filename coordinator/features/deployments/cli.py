@@ -13,6 +13,7 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Refused, TimedOut
 from coordinator.common.rpc.admin import NodesClient
 from coordinator.features.deployments.client import GRACE_S, RELOAD_TIMEOUT_S, DeploymentsClient
+from coordinator.features.deployments.rehearsal.before_reload import rehearse_reload
 
 DAY_S = 86_400
 
@@ -37,9 +38,12 @@ DAY_S = 86_400
     metavar="SECONDS",
     help="Give up on a worker whose new version has not started after this long.",
 )
+@click.option("--force", is_flag=True, help="Skip the rehearsal, and reload even if that pauses tasks.")
 @pass_session
-def reload(session: Session, worker_ids: tuple[str, ...], grace_s: float, wait_s: float) -> None:
+def reload(session: Session, worker_ids: tuple[str, ...], grace_s: float, wait_s: float, force: bool) -> None:
     """Deploy the app's files as they are on each worker's disk now, without an outage.
+
+    First it rehearses the new code on this machine, as `clusterctl rehearse` does, and stops if a task would pause.
 
     Reloads the named workers, or all that run an app, one at a time. Each one imports the app with its libraries and
     its --env-file, runs the startup hooks and health checks, and then gives the new version all new tasks. If any of
@@ -54,6 +58,8 @@ def reload(session: Session, worker_ids: tuple[str, ...], grace_s: float, wait_s
       clusterctl reload --grace 0
     """
     apps = _find_apps(session, worker_ids)
+    if not force:
+        rehearse_reload(session, apps, moves_running=grace_s == 0)
     for position, app in enumerate(apps):
         try:
             _reload_worker(session, app, grace_s=grace_s, wait_s=wait_s)

@@ -105,6 +105,7 @@ nav:
           - deploy/containers.md
           - deploy/windows.md
           - deploy/versions.md
+          - deploy/rehearsal.md
           - deploy/configuration.md
           - deploy/joining.md
           - deploy/proxy.md

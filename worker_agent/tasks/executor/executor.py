@@ -85,6 +85,8 @@ class Executor:
         env_file: EnvironmentFile | None = None,
     ) -> None:
         self._constraints = constraints
+        self.hash_seed = config.tasks.hash_seed
+        """The PYTHONHASHSEED of the handler processes."""
         self._settings = settings
         self._lease_s = config.tasks.lease_s
         self._pool_settings = config.tasks.pool

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import os
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any, Protocol
@@ -17,6 +19,9 @@ Context = aio.ServicerContext[Any, Any]
 
 class ReloadableApp(Protocol):
     """The part of `Executor` that the service uses."""
+
+    @property
+    def hash_seed(self) -> int: ...
 
     def describe_app(self) -> app_pb2.WorkerApp: ...
 
@@ -34,7 +39,12 @@ class AppService(app_pb2_grpc.AppServiceServicer):
         """Describe the app."""
         if self._app is None:
             return app_pb2.WorkerApp(worker_id=self._worker_id)
-        return self._app.describe_app()
+        app = self._app.describe_app()
+        app.hash_seed = self._app.hash_seed
+        if sys.platform != "win32":
+            app.user_id = os.geteuid()
+            app.group_ids.extend([os.getegid(), *os.getgroups()])
+        return app
 
     async def ReloadApp(
         self, request: app_pb2.ReloadAppRequest, context: Context

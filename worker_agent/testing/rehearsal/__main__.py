@@ -18,8 +18,9 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.rpc.locator import ClusterLocator
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
-from coordinator.features.tasks.rehearsal.job import Account, Answer, AppCode, Failure, Job
+from coordinator.features.deployments.rehearsal.job import Account, Answer, AppCode, Failure, Job
 from worker_agent.handler.loader import add_app_directory, load_app, locate_error
+from worker_agent.process.environment import is_secret
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.thread_context import carry_context
@@ -63,6 +64,8 @@ def _enter(code: AppCode) -> None:
     except OSError as error:
         raise ConfigError([f"cannot enter the app's directory {code.directory}: {error.strerror}"]) from None
     os.environ.update(code.variables | dict.fromkeys(TEMPORARY_VARIABLES, scratch))
+    for name in filter(is_secret, list(os.environ)):
+        del os.environ[name]
     # A cache that this process wrote could belong to another user than the worker.
     sys.dont_write_bytecode = True
 
@@ -70,9 +73,9 @@ def _enter(code: AppCode) -> None:
 def _become(account: Account, scratch: str) -> None:
     """Give up root's rights, so that the import has only those that it has in a worker."""
     if sys.platform != "win32":
-        os.chown(scratch, account.user_id, account.group_id)
-        os.setgroups([])
-        os.setgid(account.group_id)
+        os.chown(scratch, account.user_id, account.group_ids[0])
+        os.setgroups(account.group_ids)
+        os.setgid(account.group_ids[0])
         os.setuid(account.user_id)
 
 

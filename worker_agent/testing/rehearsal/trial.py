@@ -16,8 +16,8 @@ from typing import Any, NoReturn, cast
 
 from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.features.tasks.differences import Difference
-from coordinator.features.tasks.rehearsal.job import Outcome, Verdict
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime import requests

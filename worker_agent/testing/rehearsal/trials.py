@@ -19,8 +19,8 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sdk import CacheSettings, SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.deployments.rehearsal.job import Verdict
 from coordinator.features.tasks import model
-from coordinator.features.tasks.rehearsal.job import Verdict
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.locations import locate_here

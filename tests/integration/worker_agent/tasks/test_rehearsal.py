@@ -12,7 +12,7 @@ import pytest
 
 from coordinator.client import TaskHandle
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.features.tasks.cli.rehearse import EXIT_WOULD_PAUSE
+from coordinator.features.deployments.rehearsal.cli import EXIT_WOULD_PAUSE
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -124,8 +124,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 
 @pytest.fixture
 def rehearse(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rehearse:
-    """Return a function that rehearses some source from another directory, as CI would."""
+    """Return a function that rehearses some source from another directory, and without a model's key, as CI would."""
     monkeypatch.chdir(tmp_path)
+    for name in site.model.environment:
+        monkeypatch.delenv(name)
 
     def run(source: str, options: str = "", status: int = 0) -> dict[str, Any]:
         (tmp_path / "new_shop.py").write_text(source)

@@ -283,6 +283,42 @@ def test_a_rollback_resumes_paused_tasks(site: Site, changed: str) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("changed", ["code", "variable"])
+def test_a_reload_that_would_pause_a_task_is_refused_unless_it_is_forced(site: Site, changed: str) -> None:
+    """The rehearsal finds the worker's release, libraries and variables by itself. A paused task refuses nothing."""
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    if changed == "code":
+        site.write(TWO.replace('"reserve"', '"charge"'))
+    else:
+        site.write(TWO, variables="FIRST_STEP=charge")
+    status, said = site.reload()
+    assert (status, f"would pause: 1 of task order, such as {task.id}" in said) == (1, True), said
+    assert site.call("describe")[0] == "one"  # type: ignore[index]
+
+    assert site.reload("--force", "--grace", "0")[0] == 0
+    site.wait_for_old_processes_to_end()
+    task.signal("approval")
+    wait_until(lambda: task.get().is_paused, "the task is paused")
+    assert f"(difference {task.get().difference.id})" in said
+    status, said = site.reload()
+    assert (status, "1 would stay paused" in said) == (0, True), said
+    assert "1 would continue (1 of them paused now)" in site.deploy(SOURCE)
+    assert task.result(WAIT_S) == "one"
+
+
+@pytest.mark.full
+def test_a_reload_says_what_to_do_if_it_lacks_the_code_for_a_rehearsal(site: Site) -> None:
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    site.is_original = False
+    site.current.unlink()
+    status, said = site.reload()
+    assert (status, "clusterctl rehearse shop:app" in said, "reload --force" in said) == (1, True, True), said
+    task.cancel()
+
+
+@pytest.mark.full
 def test_a_second_reload_waits_and_an_abandoned_one_changes_nothing(site: Site) -> None:
     site.write(TWO + HANGING_HOOK.format(gate=str(site.new_gate())))
     with closing(site.client.deployments.reload("w1")) as first:

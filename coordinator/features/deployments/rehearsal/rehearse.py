@@ -6,7 +6,7 @@ import asyncio
 import os
 import subprocess
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -19,11 +19,11 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import ConfigError, TaskNotFound
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
+from coordinator.features.deployments.rehearsal import sample
+from coordinator.features.deployments.rehearsal.job import Answer, AppCode, Failure, Job, Verdict
+from coordinator.features.deployments.rehearsal.report import Report, add_verdicts
 from coordinator.features.tasks import model
 from coordinator.features.tasks.client import open_router
-from coordinator.features.tasks.rehearsal import sample
-from coordinator.features.tasks.rehearsal.job import Answer, AppCode, Failure, Job, Verdict
-from coordinator.features.tasks.rehearsal.report import Report, add_verdicts
 
 TASKS_DEFAULT = 200
 JOURNALS_PER_TASK = 4
@@ -56,8 +56,8 @@ class _Tasks:
         self._thread = connection.thread
         self._router = connection.shared(open_router)
 
-    def take_sample(self, count: int) -> Sample:
-        return self._thread.run(self._take_sample(count))
+    def take_sample(self, count: int, names: Collection[str]) -> Sample:
+        return self._thread.run(self._take_sample(count, names))
 
     def has_moved_on(self, task: TaskInfo) -> bool:
         """Return whether a task has finished, or has woken up, since it was listed."""
@@ -68,8 +68,10 @@ class _Tasks:
         has_woken = sample.is_running_code(now) and not sample.is_running_code(task)
         return now.state in model.FINAL_STATES or (has_woken and not now.is_paused)
 
-    async def _take_sample(self, count: int) -> Sample:
+    async def _take_sample(self, count: int, names: Collection[str]) -> Sample:
         started, warnings = await self._list_started()
+        if names:
+            started = [task for task in started if task.name in names]
         to_read = sample.choose_to_read(started, JOURNALS_PER_TASK * count)
         journals: dict[str, Sequence[JournalEntry]] = {}
         in_flight = asyncio.Semaphore(CALLS_IN_FLIGHT_MAX)
@@ -104,12 +106,24 @@ class _Tasks:
         return [task for task in tasks.values() if task.attempts], warnings
 
 
-def take_sample(session: Session, count: int = TASKS_DEFAULT) -> Sample:
-    """Choose up to `count` tasks. Raises CoordinatorError, such as Forbidden if the caller may not read journals."""
-    return session.client(_Tasks).take_sample(count)
+def take_sample(session: Session, count: int = TASKS_DEFAULT, *, names: Collection[str] = ()) -> Sample:
+    """Choose up to `count` tasks, of any name if there are no `names`.
+
+    Raises:
+        CoordinatorError: Such as Forbidden, if the caller may not read journals.
+    """
+    return session.client(_Tasks).take_sample(count, names)
 
 
-def rehearse(session: Session, code: AppCode, chosen: Sample, *, hash_seed: int, runs_hooks: bool = False) -> Report:
+def rehearse(
+    session: Session,
+    code: AppCode,
+    chosen: Sample,
+    *,
+    hash_seed: int,
+    runs_hooks: bool = False,
+    moves_running: bool = False,
+) -> Report:
     """Replay a sample with some code.
 
     Args:
@@ -118,6 +132,7 @@ def rehearse(session: Session, code: AppCode, chosen: Sample, *, hash_seed: int,
         chosen: From `take_sample`.
         hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
         runs_hooks: Let the app's startup hooks have their effects.
+        moves_running: Whether running tasks would change to the new code at once.
 
     Raises:
         CannotRehearse: The app could not be imported.
@@ -145,7 +160,7 @@ def rehearse(session: Session, code: AppCode, chosen: Sample, *, hash_seed: int,
             reason = "it went on during the rehearsal"
             verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
     report = Report(under_way=chosen.under_way, warnings=list(chosen.warnings))
-    add_verdicts(report, chosen.tasks, verdicts)
+    add_verdicts(report, chosen.tasks, verdicts, moves_running=moves_running)
     return report
 
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import suppress
 
 import click
 
 from coordinator.common.console.session import Command, Session, pass_session
-from coordinator.features.tasks.rehearsal import rehearse as rehearsal
-from coordinator.features.tasks.rehearsal.job import AppCode
-from coordinator.features.tasks.rehearsal.report import report_text, report_to_plain
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.features.deployments.client import DeploymentsClient
+from coordinator.features.deployments.rehearsal import rehearse as rehearsal
+from coordinator.features.deployments.rehearsal.job import AppCode
+from coordinator.features.deployments.rehearsal.report import report_text, report_to_plain
+from coordinator.features.tasks.client import TasksClient
 
 EXIT_WOULD_PAUSE = 5
 
@@ -42,10 +46,20 @@ def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
       clusterctl rehearse my_agent:app --tasks 1000 -o json
     """
     code = AppCode(app=app, directory=os.getcwd(), interpreter=sys.executable)
-    config = session.load_config()
     chosen = rehearsal.take_sample(session, count)
-    hash_seed = config.tasks.hash_seed if config else 0
-    report = rehearsal.rehearse(session, code, chosen, hash_seed=hash_seed, runs_hooks=runs_hooks)
+    hash_seed = _find_hash_seed(session)
+    if hash_seed is None and chosen.tasks:
+        chosen.warnings.append("tasks.hash_seed is unknown, so a set may have another order than in the workers")
+    report = rehearsal.rehearse(session, code, chosen, hash_seed=hash_seed or 0, runs_hooks=runs_hooks)
     session.show(report_to_plain(report), lambda: report_text(report))
     if report.is_refused:
         raise click.exceptions.Exit(EXIT_WOULD_PAUSE)
+
+
+def _find_hash_seed(session: Session) -> int | None:
+    """Ask a worker, because a CI job's configuration often has only addresses. That needs an operator's certificate."""
+    for worker_id in session.client(TasksClient).catalog().instances:
+        with suppress(CoordinatorError):
+            return session.client(DeploymentsClient).get(worker_id).hash_seed
+    config = session.load_config()
+    return config.tasks.hash_seed if config and config.tasks.hash_seed else None

@@ -2,6 +2,7 @@
 
 | Module | Purpose |
 | --- | --- |
+| `cli.py`, `before_reload.py` | `clusterctl rehearse`, and the first part of `clusterctl reload` |
 | `rehearse.py` | Lists the tasks, and starts the process that imports the app. **Start here** |
 | `sample.py` | Chooses the tasks |
 | `job.py` | What that process, `worker_agent.testing.rehearsal`, is given and answers |

@@ -14,9 +14,9 @@ import msgspec
 from coordinator.api.v1.task_pb2 import TaskInfo
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.structure import Plain
+from coordinator.features.deployments.rehearsal.job import Verdict
+from coordinator.features.deployments.rehearsal.sample import is_running_code
 from coordinator.features.tasks.differences import Difference, difference_id
-from coordinator.features.tasks.rehearsal.job import Verdict
-from coordinator.features.tasks.rehearsal.sample import is_running_code
 
 GROUPS_SHOWN_MAX = 10
 _STILL_RUNNING = "it is running now, and meets the new code only if it waits or is retried"
@@ -59,8 +59,10 @@ class Report:
         return bool(self.would_pause)
 
 
-def add_verdicts(report: Report, tasks: Sequence[TaskInfo], verdicts: Mapping[str, Verdict]) -> None:
-    """Count the verdict of each task."""
+def add_verdicts(
+    report: Report, tasks: Sequence[TaskInfo], verdicts: Mapping[str, Verdict], *, moves_running: bool
+) -> None:
+    """Count the verdict of each task. Unless the deployment `moves_running` tasks, those may finish on the old code."""
     for task in tasks:
         verdict = verdicts[task.id]
         report.tried += 1
@@ -77,7 +79,7 @@ def add_verdicts(report: Report, tasks: Sequence[TaskInfo], verdicts: Mapping[st
         group.difference_id = difference_id(task.name, verdict.difference.summary)
         if task.is_paused:
             _merge(report.stay_paused, group)
-        elif verdict.reason or is_running_code(task):
+        elif verdict.reason or (is_running_code(task) and not moves_running):
             group.reason = verdict.reason or _STILL_RUNNING
             _merge(report.may_pause, group)
         else:

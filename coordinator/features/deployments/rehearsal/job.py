@@ -17,7 +17,8 @@ class Account(msgspec.Struct, frozen=True):
     """A user of the operating system."""
 
     user_id: int
-    group_id: int
+    group_ids: list[int]
+    """The primary group comes first."""
 
 
 class AppCode(msgspec.Struct, frozen=True, kw_only=True):

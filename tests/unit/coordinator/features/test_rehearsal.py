@@ -1,0 +1,56 @@
+"""A rehearsal's choice of tasks, and which verdicts refuse a deployment."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import AttemptInfo, JournalEntry, TaskInfo
+from coordinator.features.deployments.rehearsal import sample
+from coordinator.features.deployments.rehearsal.job import Verdict
+from coordinator.features.deployments.rehearsal.report import Report, add_verdicts, report_text
+from coordinator.features.tasks.differences import Difference
+
+DIFFERENCE = Difference(summary="step 'pay' differs from the recorded call in: amount", location="shop.py:9")
+
+
+def task(number: int, name: str = "order", version: str = "a", **fields: Any) -> TaskInfo:
+    fields.setdefault("wait", {"signals": ["approval"]})
+    return TaskInfo(id=str(number), sequence=number, name=name, attempts=[AttemptInfo(app_version=version)], **fields)
+
+
+def test_a_rare_name_or_version_is_read_before_a_second_common_task() -> None:
+    tasks = [*map(task, range(1_000)), task(1_000, name="refund"), task(1_001, version="b")]
+    assert [each.id for each in sample.choose_to_read(tasks, 5)] == ["0", "1000", "1001", "512", "256"]
+
+
+def test_a_rare_path_is_replayed_even_beside_a_handler_whose_step_names_all_differ() -> None:
+    steps = dict.fromkeys(range(50), "pay") | {50: "refund"}
+    steps |= {number: f"send {number}" for number in range(100, 150)}
+    tasks = [task(number, name="order" if number < 100 else "mail") for number in steps]
+    journals = {str(number): [JournalEntry(kind="step", name=name)] for number, name in steps.items()}
+    assert [each.id for each in sample.choose_to_replay(tasks, journals, 4)] == ["0", "100", "50", "101"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason", "moves_running", "label"),
+    [
+        ({}, "", False, "would pause"),
+        ({"is_paused": True}, "", False, "would stay paused"),
+        ({}, "a hook has not run", False, "may pause"),
+        ({"wait": None}, "", False, "may pause"),
+        ({"wait": None}, "", True, "would pause"),
+    ],
+)
+def test_a_difference_refuses_only_if_the_deployment_would_cause_a_pause(
+    fields: dict[str, Any], reason: str, moves_running: bool, label: str
+) -> None:
+    tasks = [task(number, **fields) for number in range(2)]
+    verdicts = {
+        each.id: Verdict(task_id=each.id, outcome="differs", difference=DIFFERENCE, reason=reason) for each in tasks
+    }
+    report = Report(under_way=2)
+    add_verdicts(report, tasks, verdicts, moves_running=moves_running)
+    assert report.is_refused == (label == "would pause")
+    assert f"{label}: 2 of task order, such as 0\n  {DIFFERENCE.summary}\n  at shop.py:9" in report_text(report)
