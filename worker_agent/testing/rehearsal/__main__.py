@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NoReturn
 
 import msgspec
@@ -73,6 +74,10 @@ def _enter(code: AppCode) -> None:
 def _become(account: Account, scratch: str) -> None:
     """Give up root's rights, so that the import has only those that it has in a worker."""
     if sys.platform != "win32":
+        import pwd
+
+        with suppress(KeyError):  # A container may run as a user without a name.
+            os.environ["HOME"] = pwd.getpwuid(account.user_id).pw_dir
         os.chown(scratch, account.user_id, account.group_ids[0])
         os.setgroups(account.group_ids)
         os.setgid(account.group_ids[0])

@@ -35,7 +35,7 @@ TURN_S = 0.25
 """The next trial starts after this long, even if the handler of the last one is still busy or sleeps."""
 HOOK_S_MAX = 5
 
-_on_effect: ContextVar[Callable[[str], None] | None] = ContextVar("on_effect", default=None)
+_on_effect: ContextVar[Callable[[str], object] | None] = ContextVar("on_effect", default=None)
 """Tells the trial or the hook whose code is running that an effect was refused."""
 
 
