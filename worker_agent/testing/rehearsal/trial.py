@@ -28,6 +28,7 @@ from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.requests import R, Request
+from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log
 from worker_agent.testing.foreground.stored import GRAPH_RUN_PREFIX, StoredTask
 
@@ -48,7 +49,7 @@ class Trial:
     Args:
         stored: The task, with its journal loaded.
         read_state: Sends a read of a user's state to the cluster.
-        out_of_patience: Set when the replays that are still blocked should give up.
+        all_started: Set once every trial has started. Only then does a blocked replay use up its patience.
         may_enter_steps: Whether the kernel refuses the effects of an unfinished step that has recorded calls inside.
         have_hooks_run: Whether the app is in the state in which a worker would have it.
     """
@@ -58,7 +59,7 @@ class Trial:
         stored: StoredTask,
         *,
         read_state: ReadUserState,
-        out_of_patience: asyncio.Event,
+        all_started: asyncio.Event,
         may_enter_steps: bool,
         have_hooks_run: bool,
     ) -> None:
@@ -68,7 +69,7 @@ class Trial:
         """Done once the handler has waited for an entry that it does not match."""
         self._stored = stored
         self._read_state = read_state
-        self._out_of_patience = out_of_patience
+        self._all_started = all_started
         self._may_enter_steps = may_enter_steps
         self._have_hooks_run = have_hooks_run
         self._reads = Reads()
@@ -164,7 +165,8 @@ class Trial:
             case requests.Linger():
                 if not self.is_blocked.done():
                     self.is_blocked.set_result(None)
-                await self._out_of_patience.wait()
+                await self._all_started.wait()
+                await asyncio.sleep(PATIENCE_S)
                 return None
             case requests.StartStep() if self._has_entered_graph:
                 self._stop_and_unwind("a node of its graph would run")

@@ -26,7 +26,6 @@ from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.locations import locate_here
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sdk.app import App
-from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.testing.foreground.stored import Reader, StoredTask
 from worker_agent.testing.rehearsal.trial import Trial
 
@@ -117,13 +116,13 @@ class Trials:
 
     async def run(self, tasks: list[StoredTask], *, may_enter_steps: bool, have_hooks_run: bool) -> None:
         """Return once every task has a verdict, which a handler can delay for ever."""
-        out_of_patience = asyncio.Event()
+        all_started = asyncio.Event()
         trials = []
         for stored in tasks:
             trial = Trial(
                 stored,
                 read_state=self._read_state,
-                out_of_patience=out_of_patience,
+                all_started=all_started,
                 may_enter_steps=may_enter_steps,
                 have_hooks_run=have_hooks_run,
             )
@@ -131,7 +130,7 @@ class Trials:
             self._start(trial)
             either: list[asyncio.Future[Any]] = [trial.verdict, trial.is_blocked]
             await asyncio.wait(either, timeout=TURN_S, return_when=asyncio.FIRST_COMPLETED)
-        asyncio.get_running_loop().call_later(PATIENCE_S, out_of_patience.set)
+        all_started.set()
         await asyncio.gather(*(trial.verdict for trial in trials))
 
     def _start(self, trial: Trial) -> None:
