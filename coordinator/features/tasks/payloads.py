@@ -44,6 +44,13 @@ def to_plain(value: object, *, converts_keys: bool = False, unknown: Callable[[o
     return _Converter(unknown, current_json_budget.get()).convert(value, converts_keys)
 
 
+def from_numpy(value: Any) -> Any:
+    """Return a NumPy scalar as a bool, an int or a float. Return None for anything else."""
+    if type(value).__module__ == "numpy" and getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY:
+        return _NUMPY[value.dtype.kind](value)
+    return None
+
+
 @dataclasses.dataclass
 class _Converter:
     unknown: Callable[[object], Any]
@@ -79,9 +86,10 @@ class _Converter:
         if isinstance(value, set | frozenset):  # Sorted, because its order differs between processes.
             self.own_forms += 1
             return sorted(self.convert(list(value), converts_keys), key=_encode)
-        if type(value).__module__ == "numpy" and getattr(value, "shape", None) == () and value.dtype.kind in _NUMPY:
+        number = from_numpy(value)
+        if number is not None:
             self.own_forms += 1
-            return self.convert(_NUMPY[value.dtype.kind](value), converts_keys)
+            return self.convert(number, converts_keys)
         # Pydantic would use up an iterator, and replace a secret with asterisks.
         if not isinstance(value, float | Iterator | type) and not hasattr(value, "get_secret_value"):
             from pydantic_core import to_jsonable_python

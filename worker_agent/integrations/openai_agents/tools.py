@@ -28,7 +28,7 @@ from worker_agent.integrations.common.transcript import FAILED
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.runtime.values.payloads import ResultType
+from worker_agent.runtime.values.payloads import ANY_TYPE, ResultType
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.steps import Step
 
@@ -101,7 +101,7 @@ class _Outcome(NamedTuple):
 
     output_json: str
     is_typed: bool
-    """Whether to restore the output as the tool's annotated type."""
+    """Whether to restore the output like a step's result, with its types."""
     is_sdk_error: bool
     custom_data: Any
     has_failed: bool
@@ -251,11 +251,11 @@ def _is_outage(tool: FunctionTool, error: BaseException) -> bool:
 
 
 def _result_type(tool: FunctionTool) -> ResultType:
-    return ResultType.of(tool.__wrapped__) if hasattr(tool, "__wrapped__") else ResultType()
+    return ResultType.of(tool.__wrapped__) if hasattr(tool, "__wrapped__") else ANY_TYPE
 
 
 def _store_output(tool: FunctionTool, output: Any) -> tuple[str, bool]:
-    """Return a tool's output as JSON, and whether to restore it as its annotated type.
+    """Return a tool's output as JSON, and whether to restore it with its types.
 
     The model is shown `str(output)`, so that must stay the same. If no restored value has it, only that text is kept.
     """
@@ -263,12 +263,10 @@ def _store_output(tool: FunctionTool, output: Any) -> tuple[str, bool]:
         text = json.dumps(output)
         if repr(json.loads(text)) == repr(output):
             return text, False
-    result_type = _result_type(tool)
-    if result_type.is_annotated:
-        with suppress(InvalidRequest):
-            text, restored = result_type.store(output, "the output", VALUE_BYTES_MAX)
-            if str(restored) == str(output):
-                return text, True
+    with suppress(InvalidRequest):
+        text, restored = _result_type(tool).store(output, "the output", VALUE_BYTES_MAX)
+        if str(restored) == str(output):
+            return text, True
     items = output if isinstance(output, list | tuple) else [output]
     if tool.output_json_schema or any(isinstance(each, _STRUCTURED_OUTPUTS) for each in items):
         return json.dumps(to_jsonable_python(output, exclude_none=not tool.output_json_schema)), False

@@ -18,8 +18,9 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.payloads import is_pydantic_2_12, to_json, to_plain
-from worker_agent.runtime.values import stored_models
+from worker_agent.runtime.values import shapes
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
+from worker_agent.runtime.values.sameness import is_equal, is_identical
 
 LISTED_ERRORS_MAX = 10_000
 Change = Callable[[dict[str, Any]], Any]
@@ -129,16 +130,16 @@ def _read_as_written(node: dict[str, Any]) -> Any:
 
 
 class ResultType(NamedTuple):
-    """How a step's result is stored and restored."""
+    """How a step's result is stored and restored. By default it is converted to plain JSON."""
 
     decode: Callable[[str], Any] = json.loads
     is_annotated: bool = False
-    keeps_models: bool = False
-    """Whether `decode` also reads the form of `stored_models`."""
+    keeps_types: bool = False
+    """Whether a value comes back as it was. `decode` then also reads the text of shapes.py."""
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> ResultType:
-        """Return the annotated return type of a function. What it does not describe is plain JSON or a model."""
+        """Return how to keep the types of what a function returns."""
         is_global = isinstance(function, FunctionType) and "<" not in function.__qualname__ and not function.__closure__
         return _of_global(function) if is_global else cls.read(function)
 
@@ -149,56 +150,73 @@ class ResultType(NamedTuple):
             hint = _return_hint(function)
             hash(hint)  # Its decoder is cached.
         except (NameError, AttributeError, TypeError, SyntaxError):
-            hint = object  # The type is unusable, so only plain JSON and models pass `store`.
-        return cls(partial(_decode_result, hint), hint is not Any, keeps_models=True)
+            hint = Any
+        return cls(partial(_decode_result, hint), is_annotated=hint is not Any, keeps_types=True)
 
     def store(self, value: object, what: str, bytes_max: int) -> tuple[str, Any]:
-        """Return a value's JSON, and the value as a replay will see it. Raises InvalidRequest if it would be spoilt."""
-        errors = []
-        for is_packed in [False] if isinstance(value, str | int | None) else self._forms(value):
-            try:
-                return self._store(value, is_packed, what, bytes_max)
-            except InvalidRequest as error:
-                errors.append(error)
-        raise errors[0]
+        """Return a value's JSON, and the value as a replay will see it.
 
-    def _forms(self, value: object) -> list[bool]:
-        """Return in which order to try storing a value with its classes (True) and by its annotation (False)."""
+        Raises:
+            InvalidRequest: It cannot be stored, or exceeds `bytes_max`. The message refers to it as `what`.
+        """
+        if not self.keeps_types:
+            text = encode(value, what, bytes_max)
+            return text, self.decode(text)
         try:
-            models = list(stored_models.models_in(value)) if self.keeps_models else []
-        except RecursionError:
-            models = []
-        if not models or not self.is_annotated:
-            return [bool(models)]
+            text, restored = self._store_with_types(value)
+        except ValueError as error:
+            raise InvalidRequest(f"cannot store {what}: {first_problem(error)}") from None
+        check_value_size(len(text.encode()), what, bytes_max)
+        return text, restored
+
+    def _store_with_types(self, value: object) -> tuple[str, Any]:
+        try:
+            packed = shapes.Packed(value)
+        except shapes.Unstorable:
+            # Pydantic may know the type from the annotation.
+            stored = self._store_by_annotation(value, is_equal)
+            if stored:
+                return stored
+            raise
+
         # An annotation survives the renaming of a class. But validation marks all fields as set, and a provider's SDK,
         # whose models allow extra fields, would then send them back as nulls.
-        return [True, False] if any(each.model_extra is not None for each in models) else [False, True]
+        if packed.has_own_classes and not packed.has_open_models:
+            stored = self._store_by_annotation(value, is_identical)
+            if stored:
+                return stored
 
-    def _store(self, value: object, is_packed: bool, what: str, bytes_max: int) -> tuple[str, Any]:
-        try:
-            stored = stored_models.pack(value) if is_packed else value
-        except RecursionError:
-            stored = value  # `encode` refuses it.
-        text = encode(stored, what, bytes_max, converts_keys=self.is_annotated)
-        if self.keeps_models and not is_packed and text.startswith(stored_models.PREFIX):
-            text = f'{stored_models.PREFIX}null,"value":{text}}}'
-        try:
-            restored = self.decode(text)
-            if not self.is_annotated or _is_same(restored, value):
-                return text, restored
-            problem = "it comes back as another value"
-        except ValueError as error:
-            problem = first_problem(error)
-        raise InvalidRequest(f"{what} cannot be restored as the function's return type: {problem}; fix the annotation")
+        text = packed.text()
+        if packed.shape is None and self.is_annotated:
+            with contextlib.suppress(ValueError):
+                restored = self.decode(text)
+                if is_identical(restored, packed.plain):
+                    return text, restored
+            text = packed.text_with_shape()  # The annotation is wrong, and must not be applied to this text.
+        return text, self.decode(text)
+
+    def _store_by_annotation(self, value: object, is_same: Callable[[Any, Any], bool]) -> tuple[str, Any] | None:
+        """Return what `store` does, or None unless the annotation restores the value from its plain JSON."""
+        if self.is_annotated:
+            with contextlib.suppress(ValueError, AttributeError):
+                text = to_json(value, converts_keys=True)
+                restored = self.decode(text)
+                if is_same(restored, value):
+                    return text, restored
+        return None
 
 
 _of_global = lru_cache(1024)(ResultType.read)
 
 
 def _decode_result(hint: Any, text: str) -> Any:
-    if text.startswith(stored_models.PREFIX):
-        return stored_models.unpack(text, _step_decoder)
+    if text.startswith(shapes.PREFIX):
+        return shapes.unpack(text, _step_decoder)
     return _step_decoder(hint)(text)
+
+
+ANY_TYPE = ResultType(partial(_decode_result, Any), keeps_types=True)
+"""Keeps the types of a value that has no annotation."""
 
 
 @lru_cache(1024)
@@ -240,17 +258,6 @@ def first_problem(error: ValueError) -> str:
         return str(error)
     count = error.error_count()
     return error.errors()[0]["msg"] if count <= LISTED_ERRORS_MAX else f"{count} items do not fit"
-
-
-def _is_same(restored: Any, value: Any) -> bool:
-    """Compare like `==`, but ignore a model's private attributes and the difference between lists and tuples."""
-    if restored is value or restored == value:
-        return True
-    if isinstance(value, list | tuple) and isinstance(restored, list | tuple):
-        return len(restored) == len(value) and all(map(_is_same, restored, value))
-    if isinstance(value, dict) and isinstance(restored, dict):
-        return restored.keys() == value.keys() and all(_is_same(restored[key], value[key]) for key in value)
-    return type(restored) is type(value) and hasattr(value, "__dict__") and _is_same(vars(restored), vars(value))
 
 
 def _return_hint(function: Any) -> Any:

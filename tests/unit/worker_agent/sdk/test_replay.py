@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, SecretStr, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
 from coordinator.features.tasks.client import _submission
@@ -275,7 +275,7 @@ async def test_a_throttled_item_of_a_batch_affects_only_its_task() -> None:
     assert (first, type(second)) == (0, Throttled)
 
 
-async def test_results_have_the_annotated_type_and_bytes_are_standard_base64() -> None:
+async def test_a_steps_result_keeps_its_types_and_a_tasks_bytes_are_standard_base64() -> None:
     plan = Plan(date(2030, 1, 2), {1: Attachment(data=BINARY)})
 
     def make_plan() -> Plan:
@@ -284,7 +284,7 @@ async def test_results_have_the_annotated_type_and_bytes_are_standard_base64() -
     async def handler(ctx: Context) -> Any:
         assert await ctx.step("plan", make_plan) == plan
         plain: object = await ctx.step("plain", lambda: (1, BINARY))
-        assert plain == [1, "+//+"]
+        assert plain == (1, BINARY)
         crash_once(ctx)
         return plan
 
@@ -298,18 +298,6 @@ async def test_the_client_sends_bytes_and_models_that_a_handler_gets_back() -> N
     arguments = json.loads(_submission("task", {"raw": BINARY, "file": Attachment(data=BINARY)}).arguments)
     assert arguments == {"raw": "+//+", "file": {"data": "+//+"}}
     assert await serve(handler).run("task", arguments)
-
-
-@pytest.mark.parametrize(
-    ("hint", "value"), [(int, "x"), (str | bytes, BINARY), (dict[Any, int], {1: 2}), (SecretStr, SecretStr("x"))]
-)
-async def test_a_result_that_would_change_is_refused(hint: Any, value: Any) -> None:
-    def function() -> Any:
-        return value
-
-    function.__annotations__["return"] = hint
-    with pytest.raises(InvalidRequest, match="result of step 's'"):
-        await run(serve(lambda ctx: ctx.step("s", function)))
 
 
 @pytest.mark.parametrize(
