@@ -16,7 +16,6 @@ import marshal
 import os
 import pkgutil
 import sys
-import sysconfig
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,6 +26,7 @@ from coordinator import __version__
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
 from worker_agent.handler.commands import CodeSnapshot
+from worker_agent.handler.libraries import Libraries
 from worker_agent.handler.loader import add_app_directory
 
 _LOADERS = (
@@ -51,8 +51,7 @@ class PinnedCode:
         else:
             add_app_directory(target)
         self._import_path = list(sys.path)
-        libraries = (*FRAMEWORK, sysconfig.get_path("stdlib"), *filter(_holds_libraries, sys.path))
-        self._libraries = tuple(os.path.join(path, "") for path in libraries)
+        self._libraries = Libraries()
         from_disk = machinery.SourceFileLoader.get_code
 
         def get_code(loader: machinery.SourceFileLoader, name: str) -> CodeType | None:
@@ -106,7 +105,7 @@ class PinnedCode:
 
     def is_library(self, path: str) -> bool:
         """Return whether a path belongs to Python, to this framework or to an installed package."""
-        return os.path.join(path, "").startswith(self._libraries) or "site-packages" in path.split(os.sep)
+        return path in self._libraries
 
     def _is_app(self, path: str, name: str) -> bool:
         if path.startswith(tuple(each + os.sep for each in FRAMEWORK)):  # One of the examples.
@@ -175,9 +174,3 @@ class _Finder(machinery.FileFinder):
 
 
 pkgutil.iter_importer_modules.register(_Finder, _Finder.iter_modules)  # type: ignore[attr-defined]
-
-
-def _holds_libraries(directory: str) -> bool:
-    with suppress(OSError):
-        return directory.endswith("-packages") or any(name.endswith(".dist-info") for name in os.listdir(directory))
-    return False

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
+from typing import Any
 from weakref import WeakValueDictionary
 
 # `Context` imports these on first use. By then a deployment may have replaced their files.
@@ -17,6 +18,7 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
+from worker_agent.handler.leftovers import Leftovers
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.private import key_prefix
@@ -25,12 +27,13 @@ from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.chat.loading import preload
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.locations import locate_definition, locate_raise
+from worker_agent.runtime.logs import warn_in_task_log
 from worker_agent.runtime.metering import cutoffs
 from worker_agent.runtime.metering.attribution import ChargedAttempt, owned_by
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.outages import find_outage
-from worker_agent.runtime.replay.branches import create_task
+from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import explain_replayed
 from worker_agent.runtime.replay.inbox import Inbox
@@ -57,14 +60,23 @@ def describe_error(error: BaseException) -> str:
 
 
 class Runner:
-    """Runs one app on the current event loop."""
+    """Runs one app on the current event loop. `warn` tells the app's author about a mistake in the running attempt."""
 
-    def __init__(self, app: App, settings: SdkSettings, inspector: Inspector | None = None) -> None:
+    def __init__(
+        self,
+        app: App,
+        settings: SdkSettings,
+        inspector: Inspector | None = None,
+        *,
+        warn: Callable[[str], None] = warn_in_task_log,
+    ) -> None:
         meter_clients()
         carry_context()
         self._refuses_unattributed = settings.llm.refuse_unattributed
         self._app = app
         self._inspector = inspector
+        self._warn = warn
+        self._leftovers = Leftovers()
         self._resources = Resources(settings)
         self._batchers = {
             name: TaskBatcher(each.function, each.batch_size, each.batch_wait_s, bool(each.context_parameter))
@@ -155,6 +167,8 @@ class Runner:
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
         owner = ChargedAttempt(self._refuses_unattributed, context, meter, package)
+        started_tasks: set[asyncio.Task[Any]] = set()
+        attempt_tasks.set(started_tasks)
         with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
             if invocation.may_resume:
                 await replay.load()
@@ -205,6 +219,9 @@ class Runner:
             replay.branches.raise_if_unwound()
             replay.waits.close()
             replay.check()
+            if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
+                for message in self._leftovers.describe(started_tasks, package):
+                    self._warn(message)
             text = handler.encode_result(result)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)

@@ -16,6 +16,7 @@ from worker_agent.errors import NeedsResident
 from worker_agent.residents.program import Declaration, Program, ResidentSetup, Running
 from worker_agent.runtime.replay.identity import identify
 from worker_agent.runtime.requests import Checkpoint
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.context import Context
 
@@ -30,6 +31,7 @@ BeforeSleep = TypeVar("BeforeSleep", bound=Callable[[Any], Awaitable[datetime | 
 _is_in_turn = ContextVar("is_in_turn", default=False)
 
 
+@must_be_awaited("resident")
 class Resident:
     """A server program that runs for each user in a sandbox, on a stored directory. Get one from `App.resident`."""
 

@@ -13,6 +13,8 @@ from typing import Any, TextIO
 LINE_CHARS_MAX = 8_192
 LOG_FORMAT = "%(levelname)s %(name)s: %(message)s"
 CUT_MARK = " [line cut]"
+FAILURE_LOGGER = "task.failure"
+"""Its records are for error trackers. The attempt's log gets a traceback with a link to the error's explanation."""
 
 
 class AttemptLog:
@@ -49,6 +51,13 @@ class AttemptLog:
 
 current_logs: ContextVar[tuple[AttemptLog, ...]] = ContextVar("logs", default=())
 """Empty outside a handler. A batch handler writes to the logs of all its tasks."""
+
+
+def warn_in_task_log(message: str) -> None:
+    """Add a warning to the running attempt's log, however the app has configured `logging`."""
+    for log in current_logs.get():
+        log.flush()
+        log.write(f"WARNING task: {message}\n")
 
 
 class _RoutedStream:
@@ -96,4 +105,6 @@ def capture_output() -> None:
     """Route this process's logging, standard output and standard error to `current_logs`."""
     sys.stdout = _RoutedStream(sys.stdout)
     sys.stderr = _RoutedStream(sys.stderr)
-    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT)
+    handler = logging.StreamHandler()
+    handler.addFilter(lambda record: record.name != FAILURE_LOGGER)
+    logging.basicConfig(level=logging.INFO, format=LOG_FORMAT, handlers=[handler])

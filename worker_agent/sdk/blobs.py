@@ -16,9 +16,11 @@ from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
 from worker_agent.runtime.requests import ListBlobs, ReadState, Runtime
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 
+@must_be_awaited("ctx.blobs")
 class Blobs:
     """The user's named blobs, which are streamed. Changes commit together with those of `ctx.state`."""
 

@@ -17,7 +17,8 @@ from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.cache.private import key_prefix
 from worker_agent.runtime.cache.tiered import TieredCache, Versions
 from worker_agent.runtime.resources import SdkSettings
-from worker_agent.runtime.values.payloads import encode
+from worker_agent.runtime.unawaited import must_be_awaited
+from worker_agent.runtime.values.payloads import ANY_TYPE
 
 TTL_S_MAX = 366 * DAY_S
 
@@ -25,9 +26,13 @@ _enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=
 """The hashed keys whose loaders led to the current call."""
 
 
+@must_be_awaited("ctx.cache")
 @dataclass(frozen=True, repr=False)
 class Cache:
-    """JSON values that all tasks and users share. Changes apply at once, even if the task later fails."""
+    """Values that all tasks and users share. Changes apply at once, even if the task later fails.
+
+    A value keeps its types, like the result of a step. One whose class a deployment has removed counts as a miss.
+    """
 
     _tiers: TieredCache
     _versions: Versions
@@ -54,7 +59,12 @@ class Cache:
             default: What to return on a miss.
         """
         text = await self._tiers.get(self._versions, self._digest(key))
-        return default if text is None else json.loads(self._admit(text))
+        if text is None:
+            return default
+        try:
+            return ANY_TYPE.decode(self._admit(text))
+        except ValueError:  # Another version of the app has stored it.
+            return default
 
     async def get_or_load(self, key: str, loader: Callable[[], Any], ttl_s: float | None = None) -> Any:
         """Return a value. On a miss, call an async or plain `loader` and cache its result.
@@ -67,7 +77,7 @@ class Cache:
             ttl_s: The value's lifetime in seconds. Default: `cache.persistent_ttl_s`.
 
         Raises:
-            InvalidRequest: The result has no JSON form, or the loader asks for its own key.
+            InvalidRequest: The result cannot be stored, or the loader asks for its own key.
 
         Examples:
             ```python
@@ -87,14 +97,19 @@ class Cache:
                 _enclosing_loads.reset(token)
 
         text = await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s))
-        return json.loads(self._admit(text))
+        try:
+            return ANY_TYPE.decode(self._admit(text))
+        except ValueError:  # Another version of the app has stored it.
+            text = await load()
+            await self._tiers.set(self._versions, digest, text, self._ttl_s(ttl_s))
+            return ANY_TYPE.decode(self._admit(text))
 
     async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
         """Replace a value. Other processes stop serving the old one within a second.
 
         Args:
             key: The key.
-            value: Anything with a JSON form.
+            value: Anything that a step can return.
             ttl_s: The value's lifetime in seconds. Default: `cache.persistent_ttl_s`.
 
         Raises:
@@ -117,7 +132,8 @@ class Cache:
         return prefix + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
     def _encode(self, key: str, value: Any) -> str:
-        return encode(value, f"the value of cache key {key!r}", ROW_INLINE_BYTES_MAX)
+        text, _ = ANY_TYPE.store(value, f"the value of cache key {key!r}", ROW_INLINE_BYTES_MAX)
+        return text
 
     def _ttl_s(self, ttl_s: float | None) -> float:
         if ttl_s is None:

@@ -63,6 +63,7 @@ from worker_agent.runtime.requests import (
     Signal,
     Submission,
 )
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType, decoder, encode, encode_arguments
 from worker_agent.sdk.blobs import Blobs, BlockingBlobs
@@ -147,6 +148,7 @@ class _TaskInfo:
         return digest([self._invocation.idempotency_key, path.rpartition(PART)[2]])
 
 
+@must_be_awaited("ctx")
 class Context(_TaskInfo):
     """The first argument of an async handler."""
 
@@ -293,7 +295,8 @@ class Context(_TaskInfo):
     async def step(self, name: str | Step, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call an async or plain function and store its result. Later attempts get the result without the call.
 
-        The result comes back as the function's annotated return type, or else as plain JSON, in every attempt.
+        The result comes back as an equal copy with the same types, in every attempt. It may consist of the standard
+        library's data types, enums, dataclasses and pydantic models.
 
         Args:
             name: Identifies the step in a replay, together with the function and its arguments. Pass a

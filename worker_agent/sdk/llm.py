@@ -45,6 +45,7 @@ from worker_agent.runtime.metrics import record
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.requests import JournalEntry
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.cache import TTL_S_MAX, Cache
 from worker_agent.sdk.caller_history import CallerHistory
@@ -67,6 +68,7 @@ class TaskContext(Protocol):
     async def emit(self, value: Any) -> None: ...
 
 
+@must_be_awaited("ctx.llm")
 class Llm:
     """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
 

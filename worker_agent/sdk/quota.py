@@ -7,8 +7,10 @@ from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.metering.reservations import Reservation, hold, open_reservation
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import ReserveTokens, Runtime
+from worker_agent.runtime.unawaited import must_be_awaited
 
 
+@must_be_awaited("ctx.quota")
 class Quota:
     """Reserves tokens for the task's user."""
 

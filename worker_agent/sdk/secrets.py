@@ -7,8 +7,10 @@ from coordinator.features.secrets.model import check_name
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import ReadSecret, Runtime
+from worker_agent.runtime.unawaited import must_be_awaited
 
 
+@must_be_awaited("ctx.secrets")
 class Secrets:
     """The secrets of the task's user. `clusterctl secrets set` stores them."""
 

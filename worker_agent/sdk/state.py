@@ -29,6 +29,7 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import WRITE_BYTES_MAX, WRITE_KEYS_MAX, add_write
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.requests import LogChange, ReadKeys, ReadLog, ReadState, Runtime
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import encode
 
@@ -36,6 +37,7 @@ _Page = tuple[int, int, int, list[str]]
 """See `ReadLog`."""
 
 
+@must_be_awaited("ctx.state")
 class State:
     """The user's replicated state. Changes commit together, exactly once, if the task succeeds.
 

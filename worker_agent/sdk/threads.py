@@ -28,6 +28,7 @@ from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.recorded_waits import WaitEnd
 from worker_agent.runtime.requests import Invocation, JournalEntry, ListThreads, ReadThread, Runtime, SearchThreads
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
 
@@ -181,6 +182,7 @@ class OpenToolCalls:
         return results
 
 
+@must_be_awaited("ctx.threads")
 class Threads:
     """The threads of the task's user."""
 
@@ -253,6 +255,7 @@ class Threads:
         return from_proto(records.ThreadMatches, ThreadMatches.FromString(base64.b64decode(recorded or "")))
 
 
+@must_be_awaited("ctx.thread")
 class Thread:
     """One conversation. Reading one that does not exist gives no events."""
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from worker_agent.runtime.blocking import BlockingView, blocking
+from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.workspace import beneath
 from worker_agent.runtime.workspace.beneath import FileInfo
 from worker_agent.runtime.workspace.programs import Programs
@@ -39,6 +40,7 @@ class RunResult:
     """Whether the middle of `stdout` or `stderr` was left out. The text says so in its place."""
 
 
+@must_be_awaited("workspace")
 class Workspace:
     """The user's directory, and the sandbox in which programs use it. Get one from `ctx.workspace()`.
 
@@ -166,6 +168,7 @@ class Workspace:
         return await in_own_thread(function, self._programs.path, name, *arguments)
 
 
+@must_be_awaited("process")
 class Process:
     """A program that `Workspace.spawn` has started."""
 

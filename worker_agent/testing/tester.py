@@ -6,12 +6,14 @@ import asyncio
 import json
 import math
 import tempfile
+import warnings
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, cast
 
@@ -83,6 +85,8 @@ class AppTester:
     NonDeterministic if it then makes other calls. The replay runs no step and changes nothing in the tester, but it
     does repeat the code outside steps. `replay=False` turns it off. Batch handlers are not replayed.
 
+    A handler that returns while an asyncio task of its own is still running causes a `RuntimeWarning`.
+
     With a `model`, the model calls of `ctx.llm` and of other clients go to that stand-in during `async with`.
     """
 
@@ -99,7 +103,7 @@ class AppTester:
         weakref.finalize(self, remove_tree, directory)
         config = config or ClusterConfig()
         self._settings = SdkSettings.from_config(config, directory)
-        self._runner = Runner(app, self._settings)
+        self._runner = Runner(app, self._settings, warn=partial(warnings.warn, category=RuntimeWarning))
         self._cluster = self._cluster_type(app, config, self._start_attempt)
         self._ids: dict[str, str] = {}
         """The ids of the tasks that the test has named."""

@@ -14,6 +14,7 @@ from coordinator.features.quotas.usage import usage_of_total
 from worker_agent.errors import Throttled
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import ReserveTokens, Runtime, SettleTokens
+from worker_agent.runtime.unawaited import must_be_awaited
 
 POLL_S_MIN = 0.5
 """The shortest time between two requests of a call that waits for its quota."""
@@ -91,6 +92,7 @@ def _ignore_failure(settling: asyncio.Future[None]) -> None:
         settling.exception()
 
 
+@must_be_awaited("reservation")
 class Reservation:
     """Tokens held for one call. If it is still open when the attempt ends, the estimate is charged."""
 

@@ -18,15 +18,18 @@ T = TypeVar("T")
 
 started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
 """Collects the asyncio tasks that a handler starts. It is None in a step, where a client may start a shared one."""
+attempt_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("attempt_tasks", default=None)
+"""Collects them in steps too."""
 
 
 def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-    """Create an asyncio task, and add it to `started_tasks` unless it has a context of its own."""
+    """Create an asyncio task, and add it to `started_tasks` and `attempt_tasks` unless it has a context of its own."""
     task = asyncio.Task(coroutine, loop=loop, **options)
-    tasks = started_tasks.get()
-    if tasks is not None and options.get("context") is None:
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
+    if options.get("context") is None:
+        for tasks in (started_tasks.get(), attempt_tasks.get()):
+            if tasks is not None:
+                tasks.add(task)
+                task.add_done_callback(tasks.discard)
     return task
 
 

@@ -1,0 +1,131 @@
+"""A call of `ctx` or an asyncio task that a handler does not await is reported."""
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import anyio
+import pytest
+
+from coordinator.common.model.errors import InvalidRequest
+from tests.unit.worker_agent.sdk.test_replay import Crash, run, serve
+from worker_agent import Context
+
+CALLS: dict[str, Callable[[Any], Any]] = {
+    "ctx.wait_for": lambda ctx: ctx.wait_for("approval"),
+    "ctx.patched": lambda ctx: ctx.patched("change"),
+    "ctx.step": lambda ctx: ctx.step("check", bool),
+    "ctx.state.get": lambda ctx: ctx.state.get("is_paid"),
+    "ctx.cache.get": lambda ctx: ctx.cache.private.get("key"),
+    "ctx.blobs.size": lambda ctx: ctx.blobs.size("photo"),
+    "ctx.secrets.get": lambda ctx: ctx.secrets.get("token"),
+    "ctx.threads.list": lambda ctx: ctx.threads.list(),
+    "ctx.thread.attachments": lambda ctx: ctx.threads.get("main").attachments(),
+    "ctx.llm.chat": lambda ctx: ctx.llm.chat("Is it safe?"),
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+async def test_a_call_cannot_be_tested_for_truth(name: str) -> None:
+    """The branch is not taken, and the error names the call."""
+
+    async def handler(ctx: Context) -> None:
+        if CALLS[name](ctx):
+            pytest.fail("it has paid")
+
+    with pytest.raises(InvalidRequest, match=rf"tested for truth without being awaited; write `await {name}\("):
+        await run(serve(handler))
+
+
+async def test_a_call_cannot_be_compared_with_a_value() -> None:
+    """It would differ from every answer."""
+
+    async def handler(ctx: Context) -> None:
+        answer: Any = ctx.wait_for("approval")
+        if answer != "no":
+            pytest.fail("it has paid")
+
+    with pytest.raises(InvalidRequest, match="compared with a value"):
+        await run(serve(handler))
+
+
+async def test_a_call_is_still_a_coroutine() -> None:
+    """Asyncio and anyio run it, and a framework that inspects a callback finds that it has to await it."""
+
+    async def handler(ctx: Context) -> Any:
+        get = partial(ctx.state.get, "key", 1)
+        assert all(map(inspect.iscoroutinefunction, (ctx.state.get, get)))
+        assert list(inspect.signature(ctx.state.get).parameters) == ["key", "default"]
+        call = get()
+        assert inspect.iscoroutine(call)
+        async with asyncio.TaskGroup() as group:
+            grouped = group.create_task(call)
+        async with anyio.create_task_group() as other_group:
+            other_group.start_soon(get)
+        cancelled = asyncio.create_task(get())
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
+        return [
+            grouped.result(),
+            *await asyncio.gather(get(), get()),
+            await asyncio.create_task(get()),
+            await asyncio.wait_for(get(), 60),
+            await ctx.step("get", ctx.state.get, "key", 1),
+        ]
+
+    assert await run(serve(handler)) == [1] * 6
+
+
+async def save_memories() -> None:
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+async def test_a_task_that_outlives_its_handler_is_reported(is_in_step: bool) -> None:
+    """The warning names its function, and the call that the author wants."""
+    tasks = []
+
+    async def start() -> None:
+        tasks.append(asyncio.create_task(save_memories()))
+
+    async def handler(ctx: Context) -> None:
+        await (ctx.step("tool", start) if is_in_step else start())
+
+    with pytest.warns(RuntimeWarning, match=r"running save_memories \(test_missing_awaits.py:.*submit\(save_memories"):
+        await run(serve(handler))
+    tasks[0].cancel()
+
+
+async def test_a_call_that_outlives_its_handler_is_reported() -> None:
+    """It has no function of the app."""
+    tasks = []
+
+    async def handler(ctx: Context) -> None:
+        tasks.append(asyncio.create_task(ctx.state.put("key", 1)))
+
+    with pytest.warns(RuntimeWarning, match="still running ctx.state.put"):
+        await run(serve(handler))
+    await asyncio.wait(tasks)
+
+
+async def test_other_tasks_are_not_reported() -> None:
+    """These are a library's, cancelled ones, and those that the next attempt starts again. A warning would fail."""
+    tasks: list[asyncio.Task[Any]] = []
+
+    async def handler(ctx: Context) -> None:
+        tasks.append(asyncio.create_task(anyio.sleep_forever()))
+        own = asyncio.create_task(save_memories())
+        tasks.append(own)
+        if ctx.attempt == 1:
+            raise Crash
+        await ctx.sleep(3_600)
+        own.cancel()
+
+    tester = serve(handler)
+    with pytest.raises(Crash):
+        await run(tester)
+    await run(tester)
+    for task in tasks:
+        task.cancel()

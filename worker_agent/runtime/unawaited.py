@@ -1,0 +1,104 @@
+"""Turn a forgotten `await` in a condition into an error.
+
+A coroutine is always true, so `if ctx.wait_for("approval"):` would go on without an approval. Python's coroutines
+cannot be subclassed, so the methods of `ctx` return a proxy that refuses to be tested.
+
+Frameworks use `inspect` to decide whether to await a callback or its result. So the proxies of a method and of its
+coroutine both report the class and the attributes of what they stand for.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Generator
+from functools import update_wrapper
+from types import CoroutineType, FunctionType, MethodType
+from typing import Any, NoReturn, TypeVar
+
+from coordinator.common.model.errors import InvalidRequest
+
+Class = TypeVar("Class", bound=type)
+
+
+def must_be_awaited(owner: str) -> Callable[[Class], Class]:
+    """Protect the calls of a class's public async methods. Type checkers see the class unchanged.
+
+    Args:
+        owner: What an author calls an instance, such as "ctx.state".
+    """
+
+    def decorate(kind: Class) -> Class:
+        for name, member in list(vars(kind).items()):
+            if inspect.iscoroutinefunction(member) and not name.startswith("_"):
+                setattr(kind, name, _Method(member, f"{owner}.{name}"))
+        return kind
+
+    return decorate
+
+
+def label_of(coroutine: object) -> str:
+    """Return the name of the protected method that has returned a coroutine, such as "ctx.step", if there is one."""
+    return coroutine._label if isinstance(coroutine, _Call) else ""
+
+
+class _Method:
+    """An async method that returns a `_Call`."""
+
+    __class__ = FunctionType  # type: ignore[assignment]
+
+    def __init__(self, function: Callable[..., Coroutine[Any, Any, Any]], label: str) -> None:
+        update_wrapper(self, function)
+        self._function = function
+        self._label = label
+
+    def __get__(self, instance: object, kind: type | None = None) -> Any:
+        return self._function if instance is None else MethodType(self, instance)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> _Call:
+        return _Call(self._function(*args, **kwargs), self._label)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._function, name)
+
+
+class _Call(Coroutine[Any, Any, Any]):
+    """A coroutine that cannot be mistaken for its result."""
+
+    __class__ = CoroutineType  # type: ignore[assignment]
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], label: str) -> None:
+        self._coroutine = coroutine
+        self._label = label
+
+    def __bool__(self) -> NoReturn:
+        self._refuse("tested for truth")
+
+    def __eq__(self, other: object) -> bool:
+        # `ctx.wait_for("approval") != "no"` would always be true too. A library may compare with a sentinel.
+        if isinstance(other, str | bytes | int | float | list | dict):
+            self._refuse("compared with a value")
+        return self is other
+
+    __hash__ = object.__hash__
+
+    def _refuse(self, action: str) -> NoReturn:
+        self._coroutine.close()  # Otherwise Python would also warn that it was never awaited.
+        raise InvalidRequest(f"{self._label}(...) was {action} without being awaited; write `await {self._label}(...)`")
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._coroutine, name)
+
+    def __repr__(self) -> str:
+        return f"<call of {self._label} that was not awaited>"
