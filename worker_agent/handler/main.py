@@ -66,6 +66,7 @@ from worker_agent.handler.commands import (
     VerifyWebhook,
 )
 from worker_agent.handler.data_files import DataFileReporter
+from worker_agent.handler.error_tracking import log_failure
 from worker_agent.handler.loader import format_traceback, load_app, locate_error, skip_breakpoints
 from worker_agent.handler.log_pipe import LogWriter
 from worker_agent.handler.pinning import PinnedCode
@@ -262,6 +263,7 @@ class _Service:
                     cause.add_note(_debugging_advice())
                 log.flush()
                 log.write(format_traceback(raised))
+                log_failure(raised, invocation)
                 is_permanent = isinstance(cause, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
                 throttle = dispatch_pb2.THROTTLE_SCOPE_UNSPECIFIED

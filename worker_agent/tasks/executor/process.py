@@ -78,8 +78,8 @@ IMPORT_TIMEOUT_S = 120.0
 CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
 METRICS_INTERVAL_S = 1.0
-EXIT_GRACE_S = 1.0
-"""Time for `atexit` functions, such as a trace exporter's flush."""
+EXIT_GRACE_S = 3.0
+"""Time for `atexit` functions, such as a trace exporter's flush. Sentry's takes up to 2 s."""
 OUTPUT_BYTES_PER_S = 1 << 20
 """The process's output is read no faster than this, so that a flood cannot occupy the worker's event loop."""
 OUTPUT_PAUSE_S = 0.02
