@@ -72,9 +72,9 @@ def linked_assistant(home: Path, variables: dict[str, str]) -> Iterator[BotApi]:
         try:
             wait_until(lambda: "Ctrl-C stops" in log.read_text() or dev.poll() is not None, "the cluster runs")
             assert dev.poll() is None
-            for _ in range(2):
+            for reply in ("This address is now linked to ann.", "This address is already linked to ann,"):
                 code = shell(block("agents/assistant.md", "Talk to it")).strip().partition("?start=")[2]
-                assert ask(bot, f"/start {code}").text == "This address is now linked to ann."
+                assert ask(bot, f"/start {code}").text.startswith(reply)
             yield bot
         finally:
             dev.terminate()
