@@ -24,12 +24,12 @@ from worker_agent.integrations.common.approvals import approved_by as approved_b
 from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Conversation, Format, Json, MessageLog, TurnLog
 from worker_agent.integrations.common.messages import Dialect, Role
+from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED, ToolCallTracker
-from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.sdk.adapter import Adapter, ToolCall
+from worker_agent.sdk.adapter import Adapter, ClientMessage, ToolCall
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 
@@ -65,6 +65,8 @@ _REMEDY = "durable=False, sequential=True"
 _USAGE = TypeAdapter(RunUsage)
 
 _run_token = ContextVar("run_token", default="")
+_is_outermost = ContextVar("is_outermost", default=False)
+"""Whether the handler itself has started the innermost run."""
 _turn: ContextVar[_RunTurn | None] = ContextVar("turn", default=None)
 """That of the innermost run that has a `History`."""
 _transcript: ContextVar[_Reply | None] = ContextVar("transcript", default=None)
@@ -74,8 +76,8 @@ _transcript: ContextVar[_Reply | None] = ContextVar("transcript", default=None)
 class _RunTurn(NamedTuple):
     run_id: str | None
     turn: TurnLog
-    window: ThreadWindow[Json] | None
-    """Set if the run continues a thread's history."""
+    corrector: Corrector[Json] | None
+    """Set if the run continues the history of a thread or of a chat client."""
 
 
 @dataclass
@@ -149,17 +151,22 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         token = await steps.draw_token(current_context(), f"{self.name}__run", _stable_digest(ctx.prompt))
         adapter = Adapter(current_context())
         run = partial(super().wrap_run, ctx, handler=handler)
-        is_outermost = bool(adapter.ctx.thread) and not _run_token.get() and not adapter.step_name
+        is_outermost = not _run_token.get() and not adapter.step_name
         is_reply = self._streams and adapter.is_own_message(ctx.prompt) and ctx.agent and ctx.agent.output_type is str
-        is_shown = is_outermost and (is_reply or self._emits_text or _turn_of(ctx))
+        is_shown = is_outermost and adapter.ctx.thread and (is_reply or self._emits_text or _turn_of(ctx))
         if is_outermost and is_reply and not _turn_of(ctx) and not ctx.messages:
-            # A thread's reply gets the conversation even if the application has passed none.
+            # The reply to the user's message gets the conversation even if the application has passed none.
             history = History(adapter.ctx)
             ctx.messages[:] = await history.load()
             run = partial(history.wrap_run, ctx, handler=run)
         transcript = _Reply(adapter) if is_shown else None
         # In `replay_scope`, its instrumentation drops the spans of replayed steps.
-        with steps.setting(_run_token, token.value), steps.setting(_transcript, transcript), durable.replay_scope():
+        with (
+            steps.setting(_run_token, token.value),
+            steps.setting(_is_outermost, is_outermost),
+            steps.setting(_transcript, transcript),
+            durable.replay_scope(),
+        ):
             result = await run()
         if transcript:
             await transcript.add_results(_results(result.new_messages()))
@@ -170,6 +177,8 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
             await _save_so_far(ctx)
         if isinstance(node, ModelRequestNode) and not ctx.run_step:
             await _restore_system_prompt(ctx)
+            if _is_outermost.get() and _turn_of(ctx):
+                _attach_files(Adapter(current_context()).client_files(), node.request)
         transcript = _transcript.get()
         if transcript and isinstance(node, CallToolsNode):
             await _show_response(transcript, ctx, node.model_response)
@@ -184,7 +193,9 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         transcript = _transcript.get()
         if transcript:
             await transcript.add_results(_results(ctx.messages) if transcript.open else {})
-            _attach_files(transcript, ctx.messages)
+            # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
+            _attach_files(transcript.files, ctx.messages[-1])
+            transcript.files = []
             # A validator may reject the text, and then the user must not have seen it.
             is_checked = bool(getattr(ctx.agent, "_output_validators", ()))
             # If other code has requested a stream, that code decides what to emit.
@@ -205,9 +216,9 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
         can_stream = getattr(model, "stream_function", True)  # A FunctionModel may have none.
         wrapper: Model | None = _Streaming(model) if is_speaking and can_stream else None
         innermost = _turn.get()
-        # A delegate inherits the turn, but has no transcript.
-        if transcript and transcript.adapter.step_name and innermost and innermost.window:
-            return _Correcting(wrapper or model, innermost.window)
+        # A delegate inherits the turn, but its prompt is not the conversation.
+        if innermost and innermost.corrector and _is_outermost.get() and Adapter(current_context()).step_name:
+            return _Correcting(wrapper or model, innermost.corrector)
         return wrapper
 
     async def prepare_tools(self, ctx: RunContext[Deps], tool_defs: list[Any]) -> list[Any]:
@@ -278,9 +289,9 @@ async def _show_response(transcript: _Reply, run: RunContext[Any], response: par
 
 
 async def _restore_system_prompt(run: RunContext[Any]) -> None:
-    """Put the system prompt before a thread's history. Pydantic AI keeps it in the first turn, which may be gone."""
+    """Put the system prompt before the history. Pydantic AI keeps it in the first turn, which may be gone."""
     innermost = _turn.get()
-    if not (innermost and innermost.window and innermost.run_id == run.run_id and run.agent and run.messages):
+    if not (innermost and innermost.corrector and innermost.run_id == run.run_id and run.agent and run.messages):
         return
     first = run.messages[0]
     if any(isinstance(part, parts.SystemPromptPart) for part in first.parts):
@@ -290,6 +301,8 @@ async def _restore_system_prompt(run: RunContext[Any]) -> None:
     )
     if system and isinstance(first, parts.ModelRequest):
         run.messages[0] = replace(first, parts=[*system, *first.parts])
+    elif system:  # A chat client may begin with a greeting.
+        run.messages.insert(0, parts.ModelRequest(system))
 
 
 async def _add_thread_input(transcript: _Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
@@ -304,16 +317,12 @@ async def _add_thread_input(transcript: _Reply, run: RunContext[Any], request: p
     request.parts = [prompt]
 
 
-def _attach_files(transcript: _Reply, messages: Sequence[parts.ModelMessage]) -> None:
-    """Add the attachments to the user's prompt, after it has been saved.
-
-    They are stored only with the reply, or a file that the provider refuses would fail every later turn.
-    """
-    files = [_user_content(each) for each in transcript.files]
-    transcript.files = []
+def _attach_files(attachments: Sequence[Json], message: parts.ModelMessage) -> None:
+    """Add attachments to the user's prompt in a message."""
+    files = [_user_content(each) for each in attachments]
     if not files:
         return
-    for part in messages[-1].parts:
+    for part in message.parts:
         if isinstance(part, parts.UserPromptPart) and isinstance(part.content, str):
             part.content = [part.content, *files] if part.content else files
             return
@@ -366,11 +375,11 @@ class _Streaming(WrapperModel):
 
 
 class _Correcting(WrapperModel):
-    """Corrects a thread's prompt that the provider refuses, and sends it again."""
+    """Corrects a prompt that the provider refuses, and sends it again."""
 
-    def __init__(self, wrapped: Model, window: ThreadWindow[Json]) -> None:
+    def __init__(self, wrapped: Model, corrector: Corrector[Json]) -> None:
         super().__init__(wrapped)
-        self._window = window
+        self._corrector = corrector
 
     async def request(self, messages: list[parts.ModelMessage], *args: Any, **kwargs: Any) -> parts.ModelResponse:
         return await self._send(lambda sent: self.wrapped.request(sent, *args, **kwargs), messages)
@@ -393,7 +402,7 @@ class _Correcting(WrapperModel):
             try:
                 return await call(messages)
             except Exception as error:
-                corrected = await self._window.after_refusal(_split_requests(_dump(messages)), error)
+                corrected = await self._corrector.after_refusal(_split_requests(_dump(messages)), error)
                 if not corrected:
                     raise
                 messages = parts.ModelMessagesTypeAdapter.validate_python(_join_requests(corrected))
@@ -475,7 +484,7 @@ class History(AbstractCapability[Any]):
         if self._resume and ctx.deps is not None:
             turn.base = (loaded or await self._log.read()).state
             turn.state = CarriedObject(ctx.deps, turn.base).changes
-        with steps.setting(_turn, _RunTurn(ctx.run_id, turn, loaded.window if loaded else None)):
+        with steps.setting(_turn, _RunTurn(ctx.run_id, turn, loaded.corrector if loaded else None)):
             result = await handler()
         await turn.save(_dump(result.new_messages()), is_end=True)
         return result
@@ -517,6 +526,14 @@ def _dump(messages: Sequence[parts.ModelMessage]) -> list[Json]:
     return list(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
 
 
+def _from_client(message: ClientMessage) -> Json:
+    if message.role == "assistant":
+        return {"kind": "response", "parts": [{"part_kind": "text", "content": message.text}]}
+    request = parts.ModelRequest([parts.UserPromptPart(message.text)])
+    _attach_files(message.files, request)
+    return _dump([request])[0]
+
+
 def _answer_calls(messages: list[Json], results: Json) -> list[Json]:
     """See `Format.answer`."""
     calls: dict[str, Json] = {}
@@ -554,6 +571,7 @@ def _edit_content(message: Json, edit: Callable[[Any], Any]) -> Json:
 
 _DIALECT = Dialect[Json](
     user_message=lambda text: {"kind": "request", "parts": [{"part_kind": "user-prompt", "content": text}]},
+    from_client=_from_client,
     role=_role,
     contents=lambda message: [part.get("content") or part.get("args") for part in message["parts"]],
     edit_content=_edit_content,

@@ -17,6 +17,7 @@ from coordinator.features.tasks.waits import WAIT_S_MAX
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory
+from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.documents import PdfTexts
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
@@ -24,6 +25,7 @@ from worker_agent.runtime.replay.scopes import acts_for_handler
 from worker_agent.runtime.requests import Append, Changes, JournalEntry, ReadKeys, ReadLog, ReadState
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType, encode
+from worker_agent.sdk.caller_history import ClientMessage, client_message
 from worker_agent.sdk.context import Context, Selected, Senders, current_context
 from worker_agent.sdk.steps import Step, run_step
 from worker_agent.sdk.threads import TOOL_FAILED, ToolCall, UserApprovals, message_entry, result_entry, write_entries
@@ -31,6 +33,7 @@ from worker_agent.sdk.threads import TOOL_FAILED, ToolCall, UserApprovals, messa
 __all__ = [
     "TOOL_FAILED",
     "Adapter",
+    "ClientMessage",
     "LiveState",
     "ToolCall",
     "block_on",
@@ -218,22 +221,47 @@ class Adapter:
         return end and Selected(end.name, json.loads(end.value), end.sender)
 
     def history_key(self, key: str) -> str | None:
-        """Return the state key of a conversation, or None if the task is `serial="thread"` and has no thread.
+        """Return the state key of a conversation, or None if the task must keep none.
+
+        That is so if it has no thread, and is either `serial="thread"` or called by a chat client.
 
         Args:
             key: The key outside threads. One that belongs to a thread already stays as it is.
         """
         if key.startswith(OWN_PREFIX):
             return key
-        return self.ctx.thread.key(key) if self.ctx.thread else None if self.ctx._is_serial_in_thread else key
+        if self.ctx.thread:
+            return self.ctx.thread.key(key)
+        return None if self.ctx._is_serial_in_thread or self.has_chat_client else key
+
+    @property
+    def has_chat_client(self) -> bool:
+        """Whether a chat client has called the task without a thread, and so keeps the conversation itself."""
+        return self.ctx._caller_history.is_from_chat_client
+
+    def client_history(self) -> list[ClientMessage] | None:
+        """Return the messages that a chat client has sent before the user's latest, or None without `has_chat_client`.
+
+        Its system messages become the user's, and its tool calls are left out.
+
+        Raises:
+            UserFacingError: The latest message has a URL in place of a file.
+        """
+        if not self.has_chat_client:
+            return None
+        return self._client_messages()[: self.ctx._caller_history.earlier_count]
+
+    def _client_messages(self) -> list[ClientMessage]:
+        return [*map(client_message, without_references(self.ctx._caller_history.messages))]
 
     def is_own_message(self, prompt: object) -> bool:
-        """Return whether the task is a turn of a thread, and this is its argument `message`.
+        """Return whether the task is a turn of a thread or `has_chat_client`, and this is its argument `message`.
 
         Args:
             prompt: What an agent is given.
         """
-        return isinstance(prompt, str) and prompt == self.ctx._message
+        message = self.ctx._caller_history.message if self.has_chat_client else self.ctx._message
+        return isinstance(prompt, str) and prompt == message
 
     async def thread_input(self, *, takes_documents: bool = False) -> tuple[list[str], list[Any]]:
         """Return the unprompted messages since the last turn, and this turn's attachments as `content_part`s.
@@ -242,6 +270,13 @@ class Adapter:
             takes_documents: Give a PDF as a part of the type "file". Otherwise it is given as its text.
         """
         return await self.ctx.thread._input(takes_documents=takes_documents) if self.ctx.thread else ([], [])
+
+    def client_files(self) -> list[Any]:
+        """Return the images and PDFs of a chat client's latest message, in the form that `thread_input` has."""
+        if not self.has_chat_client:
+            return []
+        latest = self._client_messages()[self.ctx._caller_history.earlier_count :]
+        return [file for message in latest for file in message.files]
 
     async def thread_history(self) -> ThreadHistory | None:
         """Return the thread's summary and the turns that a model should read after it, or None outside a thread.

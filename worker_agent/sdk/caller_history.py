@@ -7,11 +7,21 @@ tool call or a tool's result.
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from coordinator.features.threads.model import CALLER_MESSAGES
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"
+PART_LEFT_OUT = "[A file is left out here, because it is neither an image nor a PDF.]"
+
+
+class ClientMessage(NamedTuple):
+    """A message of a chat client, reduced to what every framework takes."""
+
+    role: Literal["user", "assistant"]
+    text: str
+    files: list[dict[str, Any]]
+    """The user's images and PDFs, as content parts of Chat Completions."""
 
 
 class CallerHistory(NamedTuple):
@@ -22,6 +32,8 @@ class CallerHistory(NamedTuple):
     messages: list[dict[str, Any]]
     """For a model, ending with that message."""
     is_from_chat_client: bool
+    earlier_count: int
+    """How many of `messages` precede that message. It is left out itself if it is empty."""
 
 
 def read_caller_history(arguments_json: str) -> CallerHistory:
@@ -32,7 +44,38 @@ def read_caller_history(arguments_json: str) -> CallerHistory:
     if not isinstance(sent, list):
         sent = [{"role": "user", "content": message}]
     converted = [_as_user_data(each) for each in sent]
-    return CallerHistory(message, [each for each in converted if each], CALLER_MESSAGES in arguments)
+    return CallerHistory(
+        message=message,
+        messages=[each for each in converted if each],
+        is_from_chat_client=CALLER_MESSAGES in arguments,
+        earlier_count=sum(each is not None for each in converted[:-1]),
+    )
+
+
+def client_message(message: dict[str, Any]) -> ClientMessage:
+    """Convert one of `CallerHistory.messages`. Remove its URLs first, or a framework has the provider fetch them."""
+    role = message["role"]
+    content = message["content"]
+    if not isinstance(content, list):
+        return ClientMessage(role, str(content), [])
+    texts = []
+    files: list[dict[str, Any]] = []
+    for part in content:
+        match part:
+            case {"type": "text", "text": str(text)}:
+                texts.append(text)
+            case {"type": "image_url", "image_url": {"url": str(url)}} if role == "user":
+                files.append({"type": "image_url", "image_url": {"url": url}})
+            case {"type": "file", "file": {"file_data": str(url)} as file} if role == "user" and _is_pdf(url):
+                name = str(file.get("filename") or "document.pdf")
+                files.append({"type": "file", "file": {"filename": name, "file_data": url}})
+            case _:
+                texts.append(PART_LEFT_OUT)
+    return ClientMessage(role, "\n".join(texts), files)
+
+
+def _is_pdf(url: str) -> bool:
+    return url.startswith("data:application/pdf;base64,")
 
 
 def _as_user_data(message: object) -> dict[str, Any] | None:

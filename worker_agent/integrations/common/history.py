@@ -33,6 +33,7 @@ from coordinator.features.threads.history import FAILED_CHARS_MAX
 from coordinator.features.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.messages import Dialect
+from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends
@@ -91,8 +92,8 @@ class Conversation(NamedTuple):
     messages: list[Any]
     """Oldest first. The open tool calls of unfinished turns are given results."""
     state: Json
-    window: ThreadWindow[Json] | None
-    """Set if the log belongs to the task's thread."""
+    corrector: Corrector[Json] | None
+    """Set if it is the conversation of the task's thread, or a chat client's."""
 
 
 @dataclass
@@ -184,7 +185,12 @@ class MessageLog:
 
     async def read(self) -> Conversation:
         """Return the conversation. In a thread, that is what its history keeps of it."""
-        window = await ThreadWindow.read(self.adapter, self.form.dialect) if self.is_in_thread else None
+        dialect = self.form.dialect
+        sent = None if self._is_kept else self.adapter.client_history()
+        if sent is not None:
+            return Conversation([*map(dialect.from_client, sent)], {}, Corrector(self.adapter, dialect))
+
+        window = await ThreadWindow.read(self.adapter, dialect) if self.is_in_thread else None
         if window:
             entries = await self._recent_entries(window)
         else:
@@ -201,7 +207,7 @@ class MessageLog:
         by_position = defaultdict[int, list[Json]](list)
         for block in blocks:
             by_position[block.position or window.first_position] += block.messages
-        return Conversation(window.arrange(by_position), reader.state, window)
+        return Conversation(window.arrange(by_position), reader.state, window.corrector)
 
     async def _recent_entries(self, window: ThreadWindow[Json]) -> list[Json]:
         """Return the end of the log, with the history's turns and the latest state that is not superseded."""

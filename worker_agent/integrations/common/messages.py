@@ -15,6 +15,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, first_kept, shorten, text_tokens
 from coordinator.features.threads.history import LEFT_OUT
+from worker_agent.sdk.adapter import ClientMessage
 
 M = TypeVar("M")
 Role = Literal["system", "user", "assistant", "tool"]
@@ -31,6 +32,7 @@ class Dialect(Generic[M]):
     """How to read and make the messages of one framework."""
 
     user_message: Callable[[str], M]
+    from_client: Callable[[ClientMessage], M]
     role: Callable[[M], Role]
     contents: Callable[[M], list[Any]]
     """Returns all that the model reads of a message, including the arguments of its tool calls."""

@@ -22,19 +22,16 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.features.threads.history import EMPTY, LEFT_OUT, valid_arguments, valid_tool_name
 from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.integrations.langgraph.inputs import NO_TURN, TURN_KEY, from_client
 from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
 
-TURN_KEY = "thread_turn"
-"""In a message's `response_metadata`, which no provider is sent: the position of its turn, or _NOTE."""
-_NOTE = 0
-"""Marks the summary and the notes, which each turn makes anew."""
 _DEEP_AGENTS_SUMMARY = "_summarization_event"
 """The channel in which Deep Agents keeps a summary of its own, with an index into `messages`."""
 _ROLES: dict[str, Role] = {"system": "system", "human": "user", "tool": "tool"}
 
 
 def _user_message(text: str) -> BaseMessage:
-    return HumanMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: _NOTE})
+    return HumanMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: NO_TURN})
 
 
 def _contents(message: BaseMessage) -> list[Any]:
@@ -48,6 +45,7 @@ def _edit_content(message: BaseMessage, edit: Callable[[Any], Any]) -> BaseMessa
 
 DIALECT = Dialect[BaseMessage](
     user_message=_user_message,
+    from_client=from_client,
     role=lambda message: _ROLES.get(message.type, "assistant"),
     contents=_contents,
     edit_content=_edit_content,
@@ -74,7 +72,7 @@ def arrange(
     else:
         stored = {}
     # Turns that were left out are gone from the state. So the note stays, until another summary covers them.
-    notes = [each.content for each in old if each.response_metadata.get(TURN_KEY) == _NOTE]
+    notes = [each.content for each in old if each.response_metadata.get(TURN_KEY) == NO_TURN]
     is_cut = LEFT_OUT in notes and window.history.summary in ("", *notes)
     new = [*system, *window.arrange(stored, is_cut=is_cut)]
     if not old and not new:
@@ -96,7 +94,7 @@ def _by_turn(messages: Sequence[BaseMessage], last_position: int) -> dict[int, l
     current = positions[marked[0]] if marked else last_position
     turns = defaultdict[int, list[BaseMessage]](list)
     for index, (message, position) in enumerate(zip(messages, positions, strict=True)):
-        if position == _NOTE:
+        if position == NO_TURN:
             continue
         if marked and index > marked[-1]:
             current = last_position

@@ -30,16 +30,18 @@ from coordinator.features.tasks.payloads import to_plain
 from coordinator.features.tasks.waits import WAITS_MAX
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.approvals import together
+from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
 from worker_agent.integrations.langgraph.conversation import DIALECT
+from worker_agent.integrations.langgraph.inputs import with_client_history, with_thread_input
 from worker_agent.integrations.langgraph.run import GraphRun, OpenInterrupt, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
 from worker_agent.integrations.langgraph.storage import Change, Stored, change, current_adapter, load
 from worker_agent.integrations.langgraph.store import Store
 from worker_agent.integrations.langgraph.thread import Row
-from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call, with_thread_input
+from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call
 from worker_agent.integrations.langgraph.turns import turn_rows, without_summarized, without_superseded
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.scopes import step_hint
@@ -218,6 +220,10 @@ class _Durable(Pregel[Any, Any, Any, Any]):
         run_id = await change("langgraph input", thread_id, shown, take)
         run = GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
         run.window = window
+        if window:
+            run.corrector = window.corrector
+        elif adapter.has_chat_client:
+            run.corrector = Corrector(adapter, DIALECT)
         return run
 
     async def _call(
@@ -232,6 +238,8 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                 # A handler that reads the stream decides what to emit.
                 run.transcript = ThreadEventBuilder(run.adapter, self, self.emits_text and not is_streaming)
                 input = await with_thread_input(run.adapter, input)
+            elif run.adapter.has_chat_client and not run.thread.latest:  # Otherwise an earlier run has added it.
+                input = with_client_history(run.adapter, input)
             remaining = partial(self._continue, source, run, input, config)
             async with aclosing(run.follow(remaining, is_streaming=is_streaming)) as chunks:
                 async for chunk in chunks:

@@ -1,6 +1,6 @@
-"""Keep a thread's conversation from failing the calls of LangChain's chat models. These wrap `BaseChatModel`'s methods.
+"""Keep a long conversation from failing the calls of LangChain's chat models. These wrap `BaseChatModel`'s methods.
 
-They change only what is sent, and not the graph's state. Outside a turn of a thread they do nothing.
+They change only what is sent, and not the graph's state. Without a thread or a chat client they do nothing.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import valid_arguments, valid_tool_name
-from worker_agent.integrations.common.window import ThreadWindow
-from worker_agent.integrations.langgraph.conversation import TURN_KEY
+from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import current_run
 from worker_agent.sdk.adapter import block_on
 
@@ -25,14 +25,14 @@ INVALID_CALL = "This tool call was not carried out, because its arguments are no
 class _Prompt:
     """The messages of one model call, which are corrected after each refusal."""
 
-    def __init__(self, window: ThreadWindow[BaseMessage], messages: Sequence[BaseMessage]) -> None:
-        self._window = window
+    def __init__(self, corrector: Corrector[BaseMessage], messages: Sequence[BaseMessage]) -> None:
+        self._corrector = corrector
         self.messages = _with_valid_calls(messages)
 
     async def correct(self, error: Exception) -> bool:
         """Change the messages so that the provider may accept them. Return whether that is possible."""
         has_history = any(TURN_KEY in each.response_metadata for each in self.messages)
-        corrected = await self._window.after_refusal(self.messages, error, has_history=has_history)
+        corrected = await self._corrector.after_refusal(self.messages, error, has_history=has_history)
         self.messages = corrected or self.messages
         return bool(corrected)
 
@@ -44,17 +44,17 @@ class _Prompt:
             return False
 
 
-def _window() -> ThreadWindow[BaseMessage] | None:
+def _corrector() -> Corrector[BaseMessage] | None:
     run = current_run.get()
-    return run.window if run else None
+    return run.corrector if run else None
 
 
 async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
     """Replace `_agenerate_with_cache`. `function` is the original."""
-    window = _window()
-    if not window:
+    corrector = _corrector()
+    if not corrector:
         return await function(model, messages, *args, **options)
-    prompt = _Prompt(window, messages)
+    prompt = _Prompt(corrector, messages)
     while True:
         try:
             return await function(model, prompt.messages, *args, **options)
@@ -65,10 +65,10 @@ async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *ar
 
 def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
     """Replace `_generate_with_cache`. `function` is the original."""
-    window = _window()
-    if not window:
+    corrector = _corrector()
+    if not corrector:
         return function(model, messages, *args, **options)
-    prompt = _Prompt(window, messages)
+    prompt = _Prompt(corrector, messages)
     while True:
         try:
             return function(model, prompt.messages, *args, **options)
@@ -79,10 +79,10 @@ def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any
 
 def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
     """Replace `astream`. `function` is the original."""
-    window = _window()
-    if not window:
+    corrector = _corrector()
+    if not corrector:
         return function(model, input, *args, **options)
-    prompt = _Prompt(window, model._convert_input(input).to_messages())
+    prompt = _Prompt(corrector, model._convert_input(input).to_messages())
 
     async def chunks() -> AsyncIterator[Any]:
         has_begun = False
@@ -102,10 +102,10 @@ def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **
 
 def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
     """Replace `stream`. `function` is the original."""
-    window = _window()
-    if not window:
+    corrector = _corrector()
+    if not corrector:
         return function(model, input, *args, **options)
-    prompt = _Prompt(window, model._convert_input(input).to_messages())
+    prompt = _Prompt(corrector, model._convert_input(input).to_messages())
 
     def chunks() -> Iterator[Any]:
         has_begun = False

@@ -29,6 +29,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import Suspended
+from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
@@ -96,6 +97,8 @@ class GraphRun:
         self.transcript: ThreadEventBuilder | None = None
         self.window: ThreadWindow[BaseMessage] | None = None
         """Set in a turn of a thread."""
+        self.corrector: Corrector[BaseMessage] | None = None
+        """Set there too, and for a chat client."""
         self.is_atomic = False
         """Whether the run cannot be continued half-way, so that all its rows are noted with its end."""
         self.tool_calls: set[asyncio.Future[None]] = set()

@@ -9,48 +9,25 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph._internal._constants import CONFIG_KEY_TASK_ID
 from langgraph.channels.binop import _get_overwrite
 from langgraph.constants import END, TAG_NOSTREAM
 
 from worker_agent.integrations.common.approvals import DENIED
+from worker_agent.integrations.langgraph.inputs import as_messages
 from worker_agent.sdk.adapter import TOOL_FAILED, Adapter, Events, ToolCall, message_entry, result_entry
 
 CALL_KEY = "__tool_call"
 """The config key of the value that distinguishes a tool call from the others of its node."""
 _REJECTED = "User rejected the tool call"
 """How LangChain's human-in-the-loop middleware begins a denial."""
-
-
-async def with_thread_input(adapter: Adapter, input: Any) -> Any:
-    """Add the thread's unprompted messages and attachments to an input that ends with a user's message."""
-    messages = _messages(input.get("messages")) if isinstance(input, dict) else []
-    if not messages:
-        return input
-    *earlier, last = messages
-    if last.type != "human":
-        return input
-    said, files = await adapter.thread_input(takes_documents=True)
-    if files and isinstance(last.content, str):
-        text = [{"type": "text", "text": last.content}] if last.content else []
-        last = last.model_copy(update={"content": [*text, *map(_content_block, files)]})
-    return input | {"messages": [*earlier, *map(AIMessage, said), last]} if said or files else input
-
-
-def _content_block(part: dict[str, Any]) -> dict[str, Any]:
-    """Return a PDF in LangChain's standard form. It takes the other parts of Chat Completions as they are."""
-    if part["type"] != "file":
-        return part
-    header, _, data = part["file"]["file_data"].partition(",")
-    media_type = header.removeprefix("data:").removesuffix(";base64")
-    return {"type": "file", "base64": data, "mime_type": media_type, "filename": part["file"]["filename"]}
 
 
 class ThreadEventBuilder:
@@ -129,7 +106,7 @@ class GraphNode(AsyncCallbackHandler):
         if not options.get("tools") and not transcript.is_last(self._task.name):
             return
         prompt_end = [each.text for each in messages[0][-1:]]
-        conversation_end = [each.text for each in _messages(transcript.messages[-1:])]
+        conversation_end = [each.text for each in as_messages(transcript.messages[-1:])]
         if prompt_end == conversation_end:
             self._live_call = run_id
 
@@ -163,7 +140,7 @@ class GraphNode(AsyncCallbackHandler):
         old = {getattr(each, "id", None) or id(each) for each in self._transcript.messages}
         for value in (value for name, value in writes if name == "messages"):
             values = value if isinstance(value, list) else [value]
-            self.added += _messages([each for each in values if (getattr(each, "id", None) or id(each)) not in old])
+            self.added += as_messages([each for each in values if (getattr(each, "id", None) or id(each)) not in old])
 
     async def show(self) -> Events:
         """Correct the streamed text so that it matches the node's new messages, and return their thread events."""
@@ -216,9 +193,3 @@ class GraphNode(AsyncCallbackHandler):
 def shown_call(call: Any) -> ToolCall:
     """Convert a tool call of LangChain."""
     return ToolCall(call["id"] or "", call["name"], json.dumps(call["args"], ensure_ascii=False, default=str))
-
-
-def _messages(value: Any) -> list[BaseMessage]:
-    with suppress(ValueError, NotImplementedError):  # A graph may keep anything under this name.
-        return convert_to_messages(value if isinstance(value, list) else [value])
-    return []

@@ -112,16 +112,16 @@ class _StepModel(Model):
             yield event
 
     async def _send(self, call: Callable[[Any], Awaitable[Any]], input: Any) -> Any:
-        """Call the model. In a thread, correct a prompt that the provider refuses, and send it again."""
+        """Call the model. Correct a conversation that the provider refuses, and send it again."""
         if isinstance(input, str):
             return await call(input)
         items = [_valid_call(each) if each.get("type") == "function_call" else each for each in input]
-        window = self._run.window if self._is_main else None
+        corrector = self._run.corrector if self._is_main else None
         while True:
             try:
                 return await call(items)
             except Exception as error:
-                corrected = await window.after_refusal(items, error) if window else None
+                corrected = await corrector.after_refusal(items, error) if corrector else None
                 if not corrected:
                     raise
                 items = corrected

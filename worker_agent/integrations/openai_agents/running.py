@@ -18,7 +18,7 @@ from worker_agent.integrations.common.approvals import Approver, PendingCall, as
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
-from worker_agent.integrations.openai_agents.session import StateSession, results_of
+from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
@@ -139,12 +139,13 @@ class StreamedRun:
         return config
 
     async def _open(self, current: RunnerCall, stream: bool | None) -> _Opening:
-        """Decide whether the run produces a thread's reply, and if so, add the thread's input to its own."""
+        """Decide whether the run replies to the user's message, and if so, give it the history and the attachments."""
         adapter = Adapter(self._ctx)
         session = self._session
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         if not self._ctx.thread:
             current.stream = bool(stream)
+        if not self._ctx.thread and not adapter.has_chat_client:
             return _Opening(self._input, items, session)
 
         may_be_shown = current.has_reader or stream is not False
@@ -153,15 +154,19 @@ class StreamedRun:
         if is_nested or not (is_reply or session or stream):
             return _Opening(self._input, items, session)
 
-        current.transcript = ToolCallTracker(adapter)
-        current.stream = stream
         provider_has_history = self._options.get("conversation_id") or self._options.get("previous_response_id")
         if is_reply and not session and not provider_has_history:
             session = StateSession(self._ctx, resume=False)
-        said, files = await adapter.thread_input(takes_documents=True)
+        if self._ctx.thread:
+            current.transcript = ToolCallTracker(adapter)
+            current.stream = stream
+            said, files = await adapter.thread_input(takes_documents=True)
+        else:
+            said = []
+            files = adapter.client_files()
         earlier = [{"role": "assistant", "content": each} for each in said] if session else []
         # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
-        sent = [_with_files(self._input, files)] if files and isinstance(self._input, str) else items
+        sent = [with_files(self._input, files)] if files and isinstance(self._input, str) else items
         return _Opening([*earlier, *sent], [*earlier, *items], session)
 
     async def _ask(
@@ -210,16 +215,3 @@ def _arguments(item: agents.ToolApprovalItem) -> Any:
     with suppress(ValueError):
         return json.loads(item.arguments or "{}")
     return item.arguments
-
-
-def _with_files(text: str, files: list[Json]) -> Json:
-    """Return a user's message with attachments, which are content parts of Chat Completions."""
-    content: list[Json] = [{"type": "input_text", "text": text}] if text else []
-    for file in files:
-        if "text" in file:
-            content.append({"type": "input_text", "text": file["text"]})
-        elif "file" in file:
-            content.append({"type": "input_file", **file["file"]})
-        else:
-            content.append({"type": "input_image", "image_url": file["image_url"]["url"], "detail": "auto"})
-    return {"role": "user", "content": content}

@@ -15,6 +15,7 @@ from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Format, Js
 from worker_agent.integrations.common.messages import Dialect, Role
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall
 from worker_agent.runtime.replay.identity import digest
+from worker_agent.sdk.adapter import ClientMessage
 from worker_agent.sdk.context import Context
 
 
@@ -67,7 +68,7 @@ class StateSession(agents.SessionABC):
         self._run = current
         conversation = await self._log.read()
         self._stored = conversation.messages
-        current.window = conversation.window
+        current.corrector = conversation.corrector
         current.turn = TurnLog(self._log, digest(items), base=conversation.state)
         if self._resume:
             carried = _CarriedState(current, agent, conversation.state)
@@ -102,6 +103,25 @@ class _CarriedState:
 def results_of(items: Any) -> Json:
     """Return the results of the tool calls among some items, by their ids."""
     return {each["call_id"]: each["output"] for each in items if each.get("type") == "function_call_output"}
+
+
+def with_files(text: str, files: list[Json]) -> Json:
+    """Return a user's message with attachments, which are content parts of Chat Completions."""
+    content: list[Json] = [{"type": "input_text", "text": text}] if text else []
+    for file in files:
+        if "text" in file:
+            content.append({"type": "input_text", "text": file["text"]})
+        elif "file" in file:
+            content.append({"type": "input_file", **file["file"]})
+        else:
+            content.append({"type": "input_image", "image_url": file["image_url"]["url"], "detail": "auto"})
+    return {"role": "user", "content": content}
+
+
+def _from_client(message: ClientMessage) -> Json:
+    if message.files:
+        return with_files(message.text, message.files)
+    return {"role": message.role, "content": message.text}
 
 
 def _find_agent(first: Agent[Any], name: str | None) -> Agent[Any]:
@@ -143,6 +163,7 @@ def _edit_content(item: Json, edit: Callable[[Any], Any]) -> Json:
 
 _DIALECT = Dialect[Json](
     user_message=lambda text: {"role": "user", "content": text},
+    from_client=_from_client,
     role=_role,
     contents=lambda item: [item[field] for field in ("content", "output", "arguments") if field in item],
     edit_content=_edit_content,

@@ -1,0 +1,71 @@
+"""Add to a graph's input what the handler does not pass: attachments, and the messages before the user's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, convert_to_messages
+
+from worker_agent.sdk.adapter import Adapter, ClientMessage
+
+TURN_KEY = "thread_turn"
+"""In a message's `response_metadata`, which no provider is sent: the position of its turn, or NO_TURN."""
+NO_TURN = 0
+"""Marks what each turn makes anew: the summary, the notes, and a chat client's messages."""
+
+
+async def with_thread_input(adapter: Adapter, input: Any) -> Any:
+    """Add the thread's unprompted messages and attachments to an input that ends with a user's message."""
+    messages = _messages_of(input)
+    if not messages or messages[-1].type != "human":
+        return input
+    *earlier, last = messages
+    said, files = await adapter.thread_input(takes_documents=True)
+    if not said and not files:
+        return input
+    return input | {"messages": [*earlier, *map(AIMessage, said), _with_files(last, files)]}
+
+
+def with_client_history(adapter: Adapter, input: Any) -> Any:
+    """Add a chat client's history and attachments to an input of one user's message, after any system messages."""
+    messages = _messages_of(input)
+    if [each.type for each in messages if each.type != "system"] != ["human"] or messages[-1].type != "human":
+        return input
+    *system, last = messages
+    history = map(from_client, adapter.client_history() or ())
+    return input | {"messages": [*system, *history, _with_files(last, adapter.client_files())]}
+
+
+def from_client(message: ClientMessage) -> BaseMessage:
+    """Convert a chat client's message."""
+    kind = HumanMessage if message.role == "user" else AIMessage
+    return _with_files(kind(message.text, response_metadata={TURN_KEY: NO_TURN}), message.files)
+
+
+def as_messages(value: Any) -> list[BaseMessage]:
+    """Return the messages in a value of the channel `messages`, or none if it holds something else."""
+    with suppress(ValueError, NotImplementedError):  # A graph may keep anything under this name.
+        return convert_to_messages(value if isinstance(value, list) else [value])
+    return []
+
+
+def _messages_of(input: Any) -> list[BaseMessage]:
+    return as_messages(input.get("messages")) if isinstance(input, dict) else []
+
+
+def _with_files(message: BaseMessage, files: Sequence[dict[str, Any]]) -> BaseMessage:
+    if not files or not isinstance(message.content, str):
+        return message
+    text = [{"type": "text", "text": message.content}] if message.content else []
+    return message.model_copy(update={"content": [*text, *map(_content_block, files)]})
+
+
+def _content_block(part: dict[str, Any]) -> dict[str, Any]:
+    """Return a PDF in LangChain's standard form. It takes the other parts of Chat Completions as they are."""
+    if part["type"] != "file":
+        return part
+    header, _, data = part["file"]["file_data"].partition(",")
+    media_type = header.removeprefix("data:").removesuffix(";base64")
+    return {"type": "file", "base64": data, "mime_type": media_type, "filename": part["file"]["filename"]}
