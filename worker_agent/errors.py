@@ -135,6 +135,9 @@ class Throttled(BaseException):
     It is not an `Exception`, and catching it does not help: the attempt commits nothing and runs again later.
     """
 
+    budget_renews_unix_ms = 0
+    """Set if the cause is a used-up daily or monthly budget. A turn of a conversation then ends instead of waiting."""
+
     def __init__(self, delay_s: float, reason: str = "") -> None:
         super().__init__(_delay_message(delay_s, reason))
         self.delay_s = delay_s

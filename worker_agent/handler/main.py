@@ -274,6 +274,7 @@ class _Service:
                 error_code=_valid_unicode(code),
                 retry_after_s=_retry_after_s(cause),
                 throttle=throttle,
+                budget_renews_unix_ms=cause.budget_renews_unix_ms if isinstance(cause, Throttled) else 0,
             ), Changes()
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, finish_reason=reason), changes
 

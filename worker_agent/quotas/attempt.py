@@ -82,8 +82,6 @@ class AttemptQuotas:
         self._waits = 0
         self.tokens_charged = self.output_tokens = self.cached_tokens = self.cost_usd = 0.0
         self.unpriced_calls = 0
-        self.budget_renews_unix_ms = 0
-        """Set while the latest model call stands refused by a used-up budget."""
 
     def close(self) -> None:
         """Return the allocation. Charge open calls what they last reported."""
@@ -177,12 +175,7 @@ class AttemptQuotas:
     async def _reserve(self, call: ReserveTokens, is_forced: bool) -> str:
         usage = call.usage.to_proto()
         request = self._request(task=self._assignment.name, model=call.model, usage=usage, is_sent=is_forced)
-        self.budget_renews_unix_ms = 0
-        try:
-            return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
-        except BudgetSpent as error:
-            self.budget_renews_unix_ms = error.renews_unix_ms
-            raise
+        return await self._instance.reserve_tokens(request, call.tokens, call.cost_usd)
 
     def _request(self, **fields: Any) -> ReserveQuota:
         task = self._assignment

@@ -342,6 +342,8 @@ class Program:
 
     def _check_quota(self) -> None:
         if isinstance(failure := self._proxy and self._proxy.failure, Throttled):
-            raise Throttled(failure.delay_s, str(failure))
+            throttled = Throttled(failure.delay_s, str(failure))
+            throttled.budget_renews_unix_ms = failure.budget_renews_unix_ms
+            raise throttled
         if isinstance(failure, QuotaTooSmall):
             raise QuotaTooSmall(str(failure))

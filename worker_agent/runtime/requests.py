@@ -345,8 +345,19 @@ class SendSignal(Request[None]):
     signal: Signal
 
 
-class ReserveTokens(Request[tuple[str, float, str]]):
-    """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
+class ReserveOutcome(NamedTuple):
+    """The reply to `ReserveTokens`."""
+
+    reservation_id: str
+    """Empty if the call is throttled. The other fields then say why."""
+    delay_s: float = 0
+    reason: str = ""
+    budget_renews_unix_ms: int = 0
+    """See `Throttled`."""
+
+
+class ReserveTokens(Request[tuple[str, float, str, int]]):
+    """Return the fields of a `ReserveOutcome`."""
 
     tokens: float
     cost_usd: float | None

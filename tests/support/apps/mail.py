@@ -4,7 +4,7 @@ import json
 import os
 
 from tests.support.servers.dkim_keys import resolver
-from worker_agent import App, Context, File
+from worker_agent import App, Context, File, Outage
 from worker_agent.channels import Email
 from worker_agent.channels.mailbox import Mailbox
 
@@ -16,6 +16,8 @@ async def chat(ctx: Context, message: str) -> str | None:
     assert ctx.thread
     if message == "buy":
         return f"bought: {await ctx.wait_for('ok', senders='user', prompt='Buy it?')}"
+    if message == "outage":
+        raise Outage("the provider is down", 1)
     if files := await ctx.thread.attachments():
         reversed_files = [
             File((await ctx.thread.download(each))[::-1], each.media_type, each.filename) for each in files

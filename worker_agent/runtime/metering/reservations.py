@@ -13,7 +13,7 @@ from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.usage import usage_of_total
 from worker_agent.errors import Throttled
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.requests import ReserveTokens, Runtime, SettleTokens
+from worker_agent.runtime.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.unawaited import must_be_awaited
 
 POLL_S_MIN = 0.5
@@ -44,26 +44,28 @@ def _unsettled() -> list[Reservation]:
 async def open_reservation(runtime: Runtime, replay: Replay, request: ReserveTokens, wait_s: float = 0) -> str:
     """Return the id of a new reservation. If the caller is cancelled first, it is closed without a charge.
 
-    While the quota asks for delays that add up to at most `wait_s`, it waits in place.
+    While the quota asks for delays that add up to at most `wait_s`, it waits in place. A used-up budget would not
+    renew in that time.
 
     Raises:
         Throttled, QuotaTooSmall: See `Quota.reserve`.
     """
     while True:
         request = replace(request, frees_space=replay.changes.frees_space)
-        reservation_id, delay_s, reason = await _reserve_once(runtime, request)
-        if reservation_id:
-            return reservation_id
-        pause_s = max(delay_s, POLL_S_MIN)
-        if pause_s > wait_s:
-            throttled = Throttled(delay_s, reason)
+        outcome = ReserveOutcome(*await _reserve_once(runtime, request))
+        if outcome.reservation_id:
+            return outcome.reservation_id
+        pause_s = max(outcome.delay_s, POLL_S_MIN)
+        if pause_s > wait_s or outcome.budget_renews_unix_ms:
+            throttled = Throttled(outcome.delay_s, outcome.reason)
+            throttled.budget_renews_unix_ms = outcome.budget_renews_unix_ms
             replay.note_throttle(throttled)
             raise throttled
         await asyncio.sleep(pause_s)
         wait_s -= pause_s
 
 
-async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, float, str]:
+async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, float, str, int]:
     # A request that has been sent cannot be taken back, so it outlives a cancellation and is released afterwards.
     reserving = asyncio.ensure_future(runtime.call(request))
     try:
@@ -76,11 +78,11 @@ async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, 
         raise
 
 
-def _release(runtime: Runtime, reply: asyncio.Future[tuple[str, float, str]]) -> None:
+def _release(runtime: Runtime, reply: asyncio.Future[tuple[str, float, str, int]]) -> None:
     """Close the reservation of a reply that nobody awaits, if it has one."""
     if reply.cancelled() or reply.exception():
         return
-    reservation_id, _, _ = reply.result()
+    reservation_id = ReserveOutcome(*reply.result()).reservation_id
     if reservation_id:
         settling = asyncio.ensure_future(runtime.call(SettleTokens(reservation_id, Usage(), record=None)))
         settling.add_done_callback(_ignore_failure)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterator
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
@@ -186,6 +187,10 @@ class Pool:
         elif entry.phase is Phase.READY and entry.pool == self.name:
             # Only that instance was full, so the task keeps its turn.
             self.ready.move_to_front(entry)
+
+    def throttled_with(self, entry: QueueEntry) -> Iterator[QueueEntry]:
+        """Yield the tasks that wait for the same quota as a throttled one, without being tried themselves."""
+        return self._gates.parked_with(entry)
 
     # Instances
 

@@ -115,6 +115,13 @@ class FlowGates:
         self._schedule(_flow(entry), gate.next_ms)
         return True
 
+    def parked_with(self, entry: QueueEntry) -> Iterator[QueueEntry]:
+        """Yield the parked tasks of a task's flow."""
+        gate = self._gates.get(_flow(entry))
+        for parked in gate.parked if gate else ():
+            if parked.entry.phase is Phase.THROTTLED:
+                yield parked.entry
+
     def release_successor(self, finished: QueueEntry) -> QueueEntry | None:
         """Release one parked task of a flow after another has run, since that may have freed the quota it needs."""
         gate = self._gates.get(_flow(finished)) if self._gates else None

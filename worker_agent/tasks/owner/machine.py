@@ -174,6 +174,7 @@ class Owner:
             turns=self.turns,
             rewinds=self.rewinds,
             withdrawals=self.withdrawals,
+            notices=self.notices,
         )
         self.inbox = Inbox(
             homes=self.homes,
@@ -224,6 +225,7 @@ class Owner:
             residents=self.residents,
             awaits=self.awaits,
             notices=self.notices,
+            control=self.control,
         )
         commits = Commits(
             context,

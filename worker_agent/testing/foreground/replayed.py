@@ -173,7 +173,7 @@ class _Recording:
             case requests.Now() | requests.StartStep():
                 return self._attempt.started_unix_ms
             case requests.ReserveTokens(record=None):  # ctx.quota.reserve, around steps that may be recorded.
-                return "replay", 0, ""
+                return requests.ReserveOutcome("replay")
             case requests.ReserveTokens():
                 stop_replay("this model call is not a step of its own, so it was not recorded")
             case requests.TakePending():

@@ -72,7 +72,7 @@ class _Rehearsal:
             case requests.Commit() | requests.Wait():
                 raise TaskCancelled("it began a new wait")
             case requests.ReserveTokens():
-                return "replay", 0, ""
+                return requests.ReserveOutcome("replay")
             case requests.Submit(child):
                 task_id = await self._original.call(requests.CheckSubmission(child))
                 self.children.add(task_id)

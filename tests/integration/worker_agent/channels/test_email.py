@@ -12,6 +12,7 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign
@@ -104,6 +105,15 @@ def test_a_conversation_with_files_and_an_approval(world: World) -> None:
     assert {world.text(ann) for _ in range(3)} == {ANSWER_NEEDS_CODE, NO_OPEN_QUESTION, "bought: True"}
     world.deliver(sign(compose(ann, answer)))
     assert world.text(ann) == NO_OPEN_QUESTION
+
+
+def test_a_turn_that_waits_says_so_in_a_reply(world: World) -> None:
+    user, ann = world.linked()
+    world.deliver(sign(compose(ann, "outage", Message_ID="<3@a>")))
+    notice = world.next(ann)
+    assert notice.get_content().strip() == DEFAULTS["provider"]
+    assert notice["In-Reply-To"] == "<3@a>"
+    world.client.threads.stop("email", user=user)
 
 
 def test_only_the_users_own_new_mail_speaks(world: World) -> None:

@@ -97,16 +97,16 @@ def test_a_turn_shows_the_model_calls_that_its_resident_made_for_it(client: Clus
     assert used_tokens(client, user) == 2 * TOKENS
 
 
-@pytest.mark.campaign
-@pytest.mark.timeout(4 * WAIT_S)
 def test_an_exhausted_budget_stops_it_until_a_turn_comes(client: ClusterClient, user: str) -> None:
-    """The call first waits a minute for its quota."""
+    """The user of a thread is told when the budget renews."""
     client.quotas.set("user", user, limits={"tokens_per_day": 10 * TOKENS})
     run = tell(client, user, say="one", ask_later=["hi"] * 20)["run"]
-    wait_until(lambda: not directory_of(run), "the program is stopped", 2 * WAIT_S)
+    wait_until(lambda: not directory_of(run), "the program is stopped")
     (task,) = client.tasks.list(user=user, name="notes").tasks
     wait_until(lambda: "throttled by a quota" in client.tasks.handle(task.id).get().waiting_reason, "it waits")
     assert TOKENS <= used_tokens(client, user) <= 11 * TOKENS
+    with pytest.raises(TaskFailed, match="It renews on"):
+        client.threads.post("consult", "hi", user=user, thread="a").result(WAIT_S)
     client.quotas.set("user", user, limits={"tokens_per_day": 1_000_000})
     assert tell(client, user, ask="hi")["messages"] == ["one"]
 

@@ -251,8 +251,6 @@ class ExecutorAttempt:
             inputs = self._server.inputs.encode()
             if inputs:
                 self._log.add_record(task_pb2.JournalEntry(kind="inputs", value=inputs))
-        if result.throttle:
-            result.budget_renews_unix_ms = self._quotas.budget_renews_unix_ms
         if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED and self.waiter.condition:
             result.wait.CopyFrom(self.waiter.condition)
         self._reporter.send()

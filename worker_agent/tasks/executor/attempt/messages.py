@@ -10,7 +10,7 @@ from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refus
 from coordinator.features.tasks import differences, model
 from worker_agent.errors import user_facing
 from worker_agent.handler.commands import HandlerResult
-from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.quotas.instance import InstanceFull
 from worker_agent.runtime.requests import Invocation
 
@@ -72,6 +72,8 @@ def _throttled(error: QuotaExceeded) -> AttemptResult:
     else:
         result.throttle = dispatch_pb2.THROTTLE_SCOPE_USER
         result.retry_after_s = error.retry_after_s
+    if isinstance(error, BudgetSpent):
+        result.budget_renews_unix_ms = error.renews_unix_ms
     return result
 
 

@@ -17,7 +17,7 @@ from coordinator.api.v1.thread_pb2 import TurnUsage
 from coordinator.common.model.errors import QuotaExceeded, Refused, TaskCancelled
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.router import task_result
-from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.runtime.channel import resolved
 from worker_agent.runtime.replay.inputs import InputRecorder
 from worker_agent.runtime.requests import (
@@ -50,6 +50,7 @@ from worker_agent.runtime.requests import (
     ReadThread,
     ReportResident,
     ReportUsage,
+    ReserveOutcome,
     ReserveTokens,
     Response,
     Result,
@@ -324,8 +325,9 @@ class RequestServer:
                 try:
                     reservation_id = await self._quotas.reserve_tokens(request)
                 except QuotaExceeded as error:
-                    return request.respond(("", error.retry_after_s, str(error)))
-                return request.respond((reservation_id, 0, ""))
+                    renews_unix_ms = error.renews_unix_ms if isinstance(error, BudgetSpent) else 0
+                    return request.respond(ReserveOutcome("", error.retry_after_s, str(error), renews_unix_ms))
+                return request.respond(ReserveOutcome(reservation_id))
             case ReportUsage(reservation_id, usage):
                 self._quotas.report(reservation_id, usage)
                 return request.respond(None)

@@ -12,20 +12,21 @@ from itertools import islice
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.features.tasks.notices import OVER_BUDGET, over_budget_text
-from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
+from worker_agent.tasks.owner.attempts.budgets import Budgets
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.followers import Followers
+from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.reasons import RELATIVES_DEPTH_MAX
 from worker_agent.tasks.owner.residents import Residents, adjust_retry
+from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
 
@@ -43,6 +44,7 @@ class Leases:
         residents: Residents,
         awaits: Awaits,
         notices: ChannelNotices,
+        control: Control,
     ) -> None:
         self._context = context
         self._clock = context.clock
@@ -53,6 +55,8 @@ class Leases:
         self._residents = residents
         self._awaits = awaits
         self._notices = notices
+        self._control = control
+        self._budgets = Budgets(context, table=table, residents=residents)
         self.running: dict[OwnerAttempt, None] = {}
 
     # Starting
@@ -207,8 +211,8 @@ class Leases:
             self._residents.on_attempt_end(entry, task, result)
         elif result.resident:
             result = self._residents.check_wait(entry.home, result, task.attempts[-1].app_version)
-        elif result.budget_renews_unix_ms and self._is_awaited_by_user(task):
-            result = self._over_budget(task, result.budget_renews_unix_ms)
+        elif result.budget_renews_unix_ms and self._budgets.is_awaited_by_user(task):
+            result = self._budgets.result_for(task, result.budget_renews_unix_ms)
         lifecycle.end_attempt(
             row,
             result,
@@ -227,20 +231,24 @@ class Leases:
         else:
             self._placement.place(entry.home, row)
         attempt.pool.after_end(attempt, result)
+        if result.budget_renews_unix_ms:
+            for turn_id in self._budgets.turns_behind(entry):
+                self._end_over_budget(entry.home, turn_id, result.budget_renews_unix_ms)
 
-    def _is_awaited_by_user(self, task: task_pb2.Task) -> bool:
-        """Return whether a task is a turn of a conversation, or may be a chat client's or an MCP client's call."""
-        if task.thread:
-            return True
-        definition = self._context.catalog.tasks.get(task.name)
-        is_offered = definition is not None and bool(definition.chat or definition.mcp)
-        return is_offered and not task.parent_id and not task.schedule
-
-    def _over_budget(self, task: task_pb2.Task, renews_unix_ms: int) -> AttemptResult:
-        """Return the result that ends a turn. Nobody wants its reply only next month."""
-        plausible_ms = min(max(0, renews_unix_ms), self._clock.wall_ms() + 1000 * WAIT_S_MAX)  # An instance sent it.
-        text = over_budget_text(self._context.catalog, task.name, int(plausible_ms))
-        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=text, error_code=OVER_BUDGET)
+    def _end_over_budget(self, home: Home, turn_id: str, renews_unix_ms: int) -> None:
+        """End a turn that waits for a task which is over budget, and cancel its children as a Stop would."""
+        row = self._table.row(home, turn_id)
+        if row is None:
+            return
+        result = self._budgets.result_for(row.task, renews_unix_ms)
+        attempt = self._table.attempt_of(turn_id)
+        if attempt:
+            self.abort(attempt, result)
+        elif row.task.state == lifecycle.WAITING:
+            row.task.error_code = result.error_code
+            lifecycle.finish(row, lifecycle.FAILED, self._clock.wall_ms(), error=result.error)
+            self._placement.place(home, row)
+        self._control.cancel(home, row, is_descendant=True)
 
     def _requeue(self, attempt: OwnerAttempt, result: AttemptResult) -> None:
         task = attempt.task
@@ -255,18 +263,18 @@ class Leases:
             self.tell_of_obstacle(attempt)
 
     def tell_of_obstacle(self, attempt: OwnerAttempt) -> None:
-        """Tell the readers and channels of a task, of the tasks in line behind it, and of its ancestors."""
+        """Tell the readers and channels of a task and of its ancestors, and of the tasks in line behind any of them."""
         home = attempt.home
-        line = attempt.entry.line
-        blocked = islice(line.tasks, SEARCHED_MAX) if line else [attempt.entry]
-        for entry in blocked:
-            self._followers.notify(home, entry.id)
-            self._notices.check_later(home, entry.id, blocker=attempt.task)
-        caller_id = attempt.task.caller_id
-        for _ in range(RELATIVES_DEPTH_MAX):
-            caller = self._table.row(home, caller_id) if caller_id else None
+        since_ms = attempt.task.outage_unix_ms or self._clock.wall_ms()
+        task = attempt.task
+        for _ in range(1 + RELATIVES_DEPTH_MAX):
+            entry = self._table.entries.get(task.id)
+            line = entry.line if entry else None
+            blocked_ids = [each.id for each in islice(line.tasks, SEARCHED_MAX)] if line else [task.id]
+            for task_id in blocked_ids:
+                self._followers.notify(home, task_id)
+                self._notices.check_later(home, task_id, blocker=task, since_ms=since_ms)
+            caller = self._table.row(home, task.caller_id) if task.caller_id else None
             if caller is None:
                 return
-            self._followers.notify(home, caller_id)
-            self._notices.check_later(home, caller_id, blocker=attempt.task)
-            caller_id = caller.task.caller_id
+            task = caller.task

@@ -12,6 +12,7 @@ from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.queueing.placement import Placement
@@ -42,6 +43,7 @@ class Acceptance:
         turns: Turns,
         rewinds: Rewinds,
         withdrawals: Withdrawals,
+        notices: ChannelNotices,
     ) -> None:
         self._context = context
         self._homes = homes
@@ -53,6 +55,7 @@ class Acceptance:
         self._turns = turns
         self._rewinds = rewinds
         self._withdrawals = withdrawals
+        self._notices = notices
 
     def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
         """Store a submission that has an id. Return False if the task already exists.
@@ -99,6 +102,8 @@ class Acceptance:
         self._placement.add(entry, row)
         if interrupts:
             self._messages.interrupt(entry, task)
+        if task.thread in context.delivery_tasks:
+            self._notices.on_accepted(entry, task)
         return True
 
     def _prepare_thread(self, home: Home, submission: TaskSubmission) -> None:

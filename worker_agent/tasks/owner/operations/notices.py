@@ -12,6 +12,7 @@ from coordinator.api.v1.task_pb2 import Task
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Obstacle, Reasons
 from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads import rows
@@ -33,8 +34,15 @@ class ChannelNotices:
         self._transcripts = transcripts
         self._reasons = reasons
 
-    def check_later(self, home: Home, task_id: str, *, blocker: Task) -> None:
-        """Arrange for `check` of a task that `blocker` may be holding up. That can be the task itself."""
+    def on_accepted(self, entry: LiveTask, task: Task) -> None:
+        """Arrange for `check` of a new turn if the task ahead of it is held up. That may not be retried for long."""
+        head = entry.line.head if entry.line else entry
+        if head is not entry and self._reasons.obstacle(task):
+            blocker = self._table.row_of(head).task
+            self.check_later(entry.home, task.id, blocker=blocker, since_ms=self._context.clock.wall_ms())
+
+    def check_later(self, home: Home, task_id: str, *, blocker: Task, since_ms: int) -> None:
+        """Arrange for `check` of a task that `blocker` may have held up since a time. That can be the task itself."""
         row = self._table.row(home, task_id) if self._context.delivery_tasks else None
         if row is None or row.task.thread not in self._context.delivery_tasks:
             return
@@ -43,7 +51,6 @@ class ChannelNotices:
         found = rows.find_turn(home, row.task)
         if found and not found.turn.has_notice:
             # If a retry is running at that time, its failure leads to another check at once.
-            since_ms = blocker.outage_unix_ms or self._context.clock.wall_ms()
             self._timers.put(home, TimerKey(since_ms + DELAY_MS, TimerKind.NOTICE, task_id))
 
     def check(self, home: Home, task_id: str) -> None:
@@ -51,6 +58,10 @@ class ChannelNotices:
         row = self._table.row(home, task_id)
         found = rows.find_turn(home, row.task) if row else None
         if row is None or found is None or found.turn.has_notice or found.turn.superseded_by:
+            return
+        entry = self._table.entries.get(task_id)
+        is_queued = entry is not None and entry.line is not None and entry.line.head is not entry
+        if is_queued and any(each.has_notice for each in found.head.turns):  # The user has been told already.
             return
         obstacle = self._reasons.obstacle(row.task)
         # A paused turn has no obstacle while it is tried again, which takes up most of its first seconds.

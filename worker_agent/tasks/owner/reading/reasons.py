@@ -57,29 +57,38 @@ class Reasons:
         if home and home.is_suspended:
             return Obstacle("paused", SUSPENDED_REASON)
         entry = self._table.entries.get(task.id)
-        if depth < RELATIVES_DEPTH_MAX:
-            for child_id in islice(awaited_ids(task, entry), CHILDREN_EXAMINED):
-                child = self._table.row(self._table.gate_of(task.id), child_id)  # Only the same user's.
-                found = self.obstacle(child.task, depth + 1) if child else None
-                if found:
-                    return Obstacle(found.kind, f"it awaits task {child_id}: {found.reason}")
-        if entry is None:
-            return None
+        found = self._awaited_obstacle(task, entry, depth)
+        if found or entry is None:
+            return found
         if entry.attempt:
             fault = entry.attempt.report.provider_fault
             return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{fault}") if fault else None
-        return self._queued_obstacle(task, entry)
+        return self._queued_obstacle(task, entry, depth)
 
     def notice(self, task: Task, obstacle: Obstacle) -> str:
         """Return what a task's user is told of its obstacle."""
         return notice_text(self._context.catalog, task.name, obstacle.kind)
 
-    def _queued_obstacle(self, task: Task, entry: LiveTask) -> Obstacle | None:
+    def _awaited_obstacle(self, task: Task, entry: LiveTask | None, depth: int) -> Obstacle | None:
+        if depth >= RELATIVES_DEPTH_MAX:
+            return None
+        for child_id in islice(awaited_ids(task, entry), CHILDREN_EXAMINED):
+            child = self._table.row(self._table.gate_of(task.id), child_id)  # Only the same user's.
+            found = self.obstacle(child.task, depth + 1) if child else None
+            if found:
+                return Obstacle(found.kind, f"it awaits task {child_id}: {found.reason}")
+        return None
+
+    def _queued_obstacle(self, task: Task, entry: LiveTask, depth: int) -> Obstacle | None:
         head = entry.line.head if entry.line else entry
         cause = self._provider_fault(head) if head is not entry else ""
         if cause:
             reason = f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
             return Obstacle("provider", reason)
+        if head is not entry and (head.has_wait or (head.attempt and head.attempt.awaited)):
+            found = self._awaited_obstacle(self._table.row_of(head).task, head, depth)
+            if found:
+                return Obstacle(found.kind, f"task {head.id} of the same user must finish first, and {found.reason}")
         if task.outage_unix_ms:
             # If no instance could run the retry, the provider is not what the task waits for.
             lacks_instance = entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable()

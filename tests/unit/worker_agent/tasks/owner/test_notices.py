@@ -13,7 +13,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.notices import DEFAULTS
-from tests.support.drivers.owner import POOL, Fleet
+from tests.support.drivers.owner import POOL, Attempt, Fleet
 from worker_agent import App
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
 
@@ -105,6 +105,62 @@ def test_a_used_up_budget_ends_a_turn_and_delays_other_tasks(fleet: Fleet) -> No
         fleet.finish("RELEASED", throttle=THROTTLE_SCOPE_USER, retry_after_s=10, budget_renews_unix_ms=86_400_000)
     assert fleet.states(*tasks) == "failed waiting"
     assert model.user_error(fleet.task(tasks[0])) == ("over_budget", "Wait until 2 January at 00:00 UTC.")
+
+
+def run_out_of_budget(attempt: Attempt) -> None:
+    attempt.finish("RELEASED", throttle=THROTTLE_SCOPE_USER, retry_after_s=10, budget_renews_unix_ms=86_400_000)
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_a_turn_ends_when_the_child_that_it_awaits_is_over_budget(fleet: Fleet, is_suspended: bool) -> None:
+    turn = post(fleet)
+    child = fleet.assigned[0].child()
+    if is_suspended:
+        fleet.assigned[0].suspend(children=[child])
+    else:
+        fleet.assigned[0].ask(result_of=child)
+    run_out_of_budget(fleet.assigned[-1])
+    assert fleet.states(turn, child) == "failed cancelled"
+    code, text = model.user_error(fleet.task(turn))
+    assert code == "over_budget"
+    assert "2 January" in text
+
+
+def test_a_turn_goes_on_when_its_background_work_is_over_budget(fleet: Fleet) -> None:
+    turn = post(fleet)
+    child = fleet.assigned[0].child()
+    run_out_of_budget(fleet.assigned[-1])
+    assert fleet.states(turn, child) == "running waiting"
+
+
+def test_a_turn_ends_when_it_is_throttled_with_an_older_task(fleet: Fleet) -> None:
+    """Only the oldest of them is tried again."""
+    older = fleet.submit(user="ann")
+    run_out_of_budget(fleet.assigned[0])
+    turn = post(fleet)
+    fleet.wait(10)
+    run_out_of_budget(fleet.assigned[0])
+    assert fleet.states(older, turn) == "waiting failed"
+
+
+@pytest.mark.parametrize("is_in_child", [False, True])
+@pytest.mark.parametrize("is_posted_first", [False, True])
+def test_a_channel_is_told_of_the_outage_of_a_task_ahead(
+    fleet: Fleet, is_in_child: bool, is_posted_first: bool
+) -> None:
+    """That task is of another thread, and is not retried for minutes. Two messages get one notice."""
+    fleet.submit("chat", user="ann", thread="web", message={"text": "hi"})
+    if is_in_child:
+        fleet.assigned[0].suspend(children=[fleet.assigned[0].child()])
+    if is_posted_first:
+        post(fleet, "chat")
+    fleet.finish("OUTAGE", error="HTTP 503", retry_after_s=900)
+    if not is_posted_first:
+        fleet.wait(60)
+        post(fleet, "chat")
+    post(fleet, "chat")
+    fleet.wait(9)
+    assert notices_sent(fleet) == [DEFAULTS["provider"]]
 
 
 def test_a_user_reads_no_advice_for_operators() -> None:
