@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
 from aiohttp import web
@@ -39,6 +39,7 @@ from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES
 QUIET_S = schema.WAIT_S_MAX
 """After this long, a reply that is not streamed begins with white space, so that proxies keep the connection."""
 USAGE_TIMEOUT_S = 10.0
+CANCEL_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 4 << 20
 """A reply is held and encoded as a whole, on the worker's event loop."""
 _SHOWN = ('"', '{"reasoning":')
@@ -105,10 +106,16 @@ class ChatRoutes:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
         reply = _Reply(router, outcome.id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
-        if chat.stream:
-            await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
-        else:
+        if not chat.stream:
             await self._respond(request, reply)
+            return response
+        try:
+            await self._stream(request, reply, bool(chat.stream_options and chat.stream_options.include_usage))
+        except (asyncio.CancelledError, ConnectionError):
+            # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
+            if thread is None and not has_own_key(request.headers):
+                await _cancel_unread(router, outcome.id)
+            raise
         return response
 
     async def _respond(self, request: web.Request, reply: _Reply) -> None:
@@ -286,6 +293,13 @@ async def _find_model(router: TaskRouter, scope: Scope, name: str) -> TaskDefini
         advice = f"use {', '.join(names[:20])}" if names else "declare a task with @app.task(chat=True)"
         raise InvalidParameter(f"unknown model {name[:100]!r}; {advice}", "model", "model_not_found")
     return catalog.tasks[name]
+
+
+async def _cancel_unread(router: TaskRouter, task_id: str) -> None:
+    """Cancel a task whose reply nobody will read. If that fails, it merely runs to its end."""
+    with suppress(CoordinatorError, TimeoutError):
+        async with asyncio.timeout(CANCEL_TIMEOUT_S):
+            await router.cancel(task_id)
 
 
 async def _report_errors(handler: Handler, request: web.Request) -> web.StreamResponse:

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 from openai import InternalServerError, OpenAI
 
+from coordinator.client import TaskCancelled
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.features.tasks.notices import DEFAULTS
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
 from worker_agent.testing import HttpError, ModelReply, ModelRequest, StandInModel
 
@@ -95,7 +96,23 @@ def test_a_stream_says_that_it_waits_for_the_provider(cluster: LocalCluster) -> 
     ):
         told = next(each for each in chunks if each.choices[0].delta.model_extra)
     assert told.choices[0].delta.model_extra == {"reasoning_content": f"[{DEFAULTS['provider']}]\n"}
-    cluster.client().tasks.handle(told.id).cancel()
+
+
+def test_closing_a_stream_cancels_the_turn_unless_the_client_can_come_back(cluster: LocalCluster) -> None:
+    """Open WebUI's Stop button does only that."""
+    messages: Any = [{"role": "user", "content": "outage"}]
+    tasks = []
+    with chat_client(cluster, "fay") as client:
+        for headers in {"Idempotency-Key": "1"}, {"X-Thread-Id": "a"}, {}:
+            create = client.chat.completions.create
+            with create(model="ask", messages=messages, stream=True, extra_headers=headers) as chunks:
+                tasks.append(cluster.client().tasks.handle(next(chunks).id))
+    *kept, stopped = tasks
+    with pytest.raises(TaskCancelled):
+        stopped.result(WAIT_S)
+    for task in kept:
+        assert task.get().state in ("waiting", "running")
+        task.cancel()
 
 
 def test_a_user_over_budget_is_told_when_it_renews(cluster: LocalCluster) -> None:
