@@ -295,6 +295,19 @@ def test_ag_ui_corrects_the_clients_copy_and_posts_a_message_once(chats: Chats, 
     user.request("POST", "/v1/threads/a/stop")
 
 
+def test_another_attachment_under_the_same_id_is_an_edit(chats: Chats) -> None:
+    """The two images have the same size. Sending the same one again changes nothing."""
+    user = chats.user()
+    for image in "b2xk", "bmV3":
+        file = {"type": "file", "mediaType": "image/png", "url": f"data:image/png;base64,{image}"}
+        message = {"id": "m", "role": "user", "parts": [file, {"type": "text", "text": "look"}]}
+        body = {"id": "a", "messages": [message], "trigger": "regenerate-message"}
+        assert user.request("POST", "/v1/ai-sdk/chat", json=body).ok
+        assert f"base64,{image}" in str(chats.model.requests[-1])
+    assert user.request("POST", "/v1/ai-sdk/chat", json=body | {"trigger": "submit-message"}).ok
+    assert [each.type for each in user.events("a")].count("user") == 2
+
+
 def test_the_ai_sdk_gets_no_stream_without_a_turn(chats: Chats, node: subprocess.Popen[str]) -> None:
     tab = Tab(node, "ai-sdk", user := chats.user(), "echo")
     assert user.request("GET", "/v1/ai-sdk/echo/a/stream").status_code == 204

@@ -45,6 +45,8 @@ class Copy:
     """The thread's position up to which the client has shown it."""
     action: Action | None = None
     """What the user has done, if the protocol says that."""
+    has_other_files: bool = False
+    """Whether the thread has a message with this id, but with other attachments."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,7 @@ def decide(copy: Copy, thread: Thread, events: Sequence[ThreadEvent], *, has_ear
 
 
 def _for_stored_message(copy: Copy, thread: Thread, events: Sequence[ThreadEvent], stored: ThreadEvent) -> Intent:
-    is_unchanged = copy.message.text == stored.text and len(copy.message.files) == len(stored.attachments)
+    is_unchanged = copy.message.text == stored.text and not copy.has_other_files
     is_latest = not any(each.type == "user" and each.position > stored.position for each in events)
     is_unfinished = any(each.id == stored.turn for each in thread.turns)
     if copy.action == "send" and (is_unchanged or copy.reply_ids):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -181,7 +182,26 @@ async def _decide(run: FrontEndRun, copy: intents.Copy) -> intents.Intent:
     """Return what a request means, given a run that has loaded the recent events."""
     if run.has_earlier and not intents.is_next_message(copy, run.events):
         await run.load(HISTORY_EVENTS)
+    stored = next((each for each in run.events if each.type == "user" and each.id == copy.message.id), None)
+    if stored and not await _has_same_files(run, stored, copy.message.files):
+        copy = replace(copy, has_other_files=True)
     return intents.decide(copy, run.page.thread, run.events, has_earlier=run.has_earlier)
+
+
+async def _has_same_files(run: FrontEndRun, stored: ThreadEvent, files: Sequence[FileSource]) -> bool:
+    """Return whether a client's files are the attachments of a stored message."""
+    if len(files) != len(stored.attachments):
+        return False
+    for index, file in enumerate(files):
+        if file.source == attachment_url(run.thread, stored, index):
+            continue
+        reference = parse_reference(stored.attachments[index].reference)
+        content = (await _read_file(run, file)).content
+        if reference is None or reference.size_bytes != len(content):
+            return False
+        if content != await download_value(run.calls.router.blobs(run.calls.user), reference):
+            return False
+    return True
 
 
 async def _carry_out(
