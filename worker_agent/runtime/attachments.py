@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
+from functools import partial
 from typing import Any, TypeAlias
 
 from coordinator.api import records
@@ -22,6 +23,7 @@ from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.documents import PDF_TYPE, PdfTexts
 from worker_agent.runtime.llm.messages import shortened
+from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.requests import Runtime
 from worker_agent.runtime.resources import Resources
@@ -39,7 +41,8 @@ _FILE_NAME_CHARS_MAX = 60
 class ChatMessages:
     """Builds the messages of one attempt."""
 
-    def __init__(self, runtime: Runtime, resources: Resources) -> None:
+    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+        self._replay = replay
         self._runtime = runtime
         self._resources = resources
 
@@ -91,11 +94,16 @@ class ChatMessages:
             if len(text) > TEXT_FILE_CHARS_MAX:
                 text = text[:TEXT_FILE_CHARS_MAX] + "\n[The rest of this file is left out, because it is too long.]"
         elif pdf_as_text:
-            text = await self._resources.get(PdfTexts).text_of(content)
+            text = await self._recorded_pdf_text(attachment, content)
         else:
             file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
         return {"type": "text", "text": f"{_label(attachment)}\n{text}"}
+
+    async def _recorded_pdf_text(self, attachment: AnyAttachment, content: bytes) -> str:
+        """Return a PDF's text. Another version of pypdf, or a busier machine, would give a replay another one."""
+        extract = partial(self._resources.get(PdfTexts).text_of, content)
+        return await self._replay.read("the text of a PDF", extract, attachment.reference) or ""
 
     async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []

@@ -266,7 +266,7 @@ class Thread:
         self._invocation = threads._invocation
         self._is_own = thread_id == self._invocation.thread
         self._meter = threads._meter
-        self._messages = ChatMessages(self._runtime, self._meter.resources)
+        self._messages = ChatMessages(self._runtime, self._replay, self._meter.resources)
         self._has_given_input = False
         self._last_prompt: dict[str, Any] | None = None
         """The last message in the user's role that `history` has returned."""

@@ -32,6 +32,7 @@ CACHED_S = 3600
 """Every turn sends the files of its history again."""
 
 NO_TEXT = "[This PDF has no text that can be read. It may be scanned, encrypted or damaged.]"
+NO_READER = "[The text of this PDF is left out, because this assistant is not set up to read PDFs.]"
 REST_LEFT_OUT = "[The rest of this PDF is left out, because it is too long or cannot be read.]"
 _PROGRAM = Path(__file__).with_name("pdf_program.py")
 _log = logging.getLogger("task")
@@ -63,7 +64,7 @@ def _extract(pdf: bytes) -> str:
     if library is None or library.origin is None:
         # An error would fail every later turn of the thread too.
         _log.warning("the text of a PDF is left out, because pypdf is missing; %s", install_advice("llm"))
-        return NO_TEXT
+        return NO_READER
 
     limits = ["--memory", str(MEMORY_BYTES_MAX), "--cpu", str(CPU_S_MAX)]
     # Without -P, the modules beside the program would hide those of the standard library.

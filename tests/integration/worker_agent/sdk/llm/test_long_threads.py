@@ -330,6 +330,39 @@ async def test_a_hostile_pdf_costs_only_its_own_text(monkeypatch: pytest.MonkeyP
     assert [documents.NO_TEXT in each for each in texts(model.requests[0])] == [False, True, True]
 
 
+async def test_a_replay_gets_the_same_text_of_a_pdf(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An upgrade of pypdf must not pause a turn that waits."""
+    reading = App()
+
+    @reading.task(serial="thread")
+    async def read(ctx: Context, message: str) -> str:
+        assert ctx.thread
+        messages = await ctx.thread.history(pdf_as_text=True)
+        await ctx.llm.chat(messages)
+        await ctx.sleep(86_400)
+        return str(messages[0]["content"][1]["text"])
+
+    versions = iter(range(1, 100))
+
+    async def text_of(*_: object) -> str:
+        return f"version {next(versions)}"
+
+    monkeypatch.setattr(documents.PdfTexts, "text_of", text_of)
+    config = ClusterConfig(llm=LlmSettings(model=COMPATIBLE))
+    async with AppTester(reading, config, model=StandInModel(default=answer)) as tester:
+        turn = await tester.post("read", "hi", user="ann", thread="a", attachments=[File(b"%PDF", "application/pdf")])
+        await tester.advance(86_400)
+        assert (await tester.result(turn)).endswith("version 1")
+
+
+async def test_without_pypdf_the_model_is_not_told_that_a_pdf_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(documents, "find_spec", lambda _: None)
+    model = StandInModel(default=answer)
+    async with running(model) as tester:
+        await say(tester, "chat", "read this", attachments=[File(pdf_with_text("42"), "application/pdf")])
+    assert texts(model.requests[0])[-1].endswith(documents.NO_READER)
+
+
 async def test_attachments_are_saved_inside_the_workspace_whatever_their_names() -> None:
     saving = App()
 
