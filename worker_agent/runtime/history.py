@@ -51,6 +51,14 @@ class ThreadHistory:
     """The position of that summary, or 0. Likewise below."""
     last_rewind: int = 0
     last_reset: int = 0
+    open_positions: Collection[int] = ()
+    """Of the turns that have not ended."""
+
+    @property
+    def taken_back(self) -> list[Turn]:
+        """The turns whose replies are superseded, because a message that they had taken was edited away."""
+        ended = (each for each in self.turns if each.task_ids and each.position not in self.open_positions)
+        return [each for each in ended if not each.has_end and not each.is_own]
 
     @property
     def opening(self) -> list[str]:
@@ -174,6 +182,7 @@ async def read_history(
         last_summary=snapshot.last_summary,
         last_rewind=snapshot.last_rewind,
         last_reset=snapshot.last_reset,
+        open_positions=snapshot.open_positions,
     )
 
 

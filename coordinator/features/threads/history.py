@@ -60,6 +60,8 @@ class Turn:
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
     has_failed: bool = False
+    has_end: bool = False
+    """Whether the history has the `end` event of its first message."""
     tokens: int = 0
     """Its estimated size, before anything is shortened."""
 
@@ -188,6 +190,7 @@ def _turn(events: list[ThreadEvent]) -> Turn:
             turn.turn_positions.add(event.position)
         elif kind == "end":
             turn.has_failed |= event.state == "failed"
+            turn.has_end |= event.turn_position == turn.position
         elif kind == "answer" and event.is_withdrawn:
             withdrawal = event
         elif kind == "rewind" and event.tool_names:

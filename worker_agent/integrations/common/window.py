@@ -12,7 +12,7 @@ from typing import Generic, NamedTuple
 
 from coordinator.api import records
 from coordinator.features.threads.budget import first_kept, text_tokens
-from coordinator.features.threads.history import LEFT_OUT
+from coordinator.features.threads.history import EMPTY, LEFT_OUT, Turn
 from worker_agent.integrations.common.messages import Dialect, M
 from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.runtime.history import ThreadHistory
@@ -39,6 +39,7 @@ class ThreadWindow(Generic[M]):
         self._turns = {position: turn for turn in history.turns for position in turn.turn_positions}
         self.first_position = min([self.own_position, *self._turns])
         """That of the oldest turn in the history."""
+        self._taken_back = {turn.position: turn for turn in history.taken_back}
         self._rewound: list[records.ThreadSpan] = []
         """What the rewinds cover that `is_superseded` has met."""
 
@@ -58,6 +59,8 @@ class ThreadWindow(Generic[M]):
 
     async def is_superseded(self, position: int) -> bool:
         """Return whether a rewind or a reset has taken a turn back. Only rarely does this need to read the thread."""
+        if position in self._taken_back:
+            return True
         if self.keeps(position) or position > self.history.last_rewind:
             return False
         if position < self.history.last_reset:
@@ -90,6 +93,8 @@ class ThreadWindow(Generic[M]):
         """
         history = self.history
         dialect = self._dialect
+        # The framework's messages of such a turn include the text that was edited away.
+        stored = {**stored, **{position: self._user_messages(turn) for position, turn in self._taken_back.items()}}
         notes = {turn.position: turn.note for turn in history.turns if turn.note and not turn.is_own}
         earlier = {each for each in (*stored, *notes) if each != self.own_position and self.keeps(each)}
         blocks = [self._block(each, stored.get(each, ()), notes.get(each, "")) for each in sorted(earlier)]
@@ -106,6 +111,9 @@ class ThreadWindow(Generic[M]):
         # A turn can begin with the results of an earlier turn's calls, which are now gone.
         whole = dropwhile(lambda each: dialect.role(each) == "tool", messages)
         return [*(dialect.user_message(text) for text in opening if text), *whole]
+
+    def _user_messages(self, turn: Turn) -> list[M]:
+        return [self._dialect.user_message(each.text or EMPTY) for each in turn.events if each.type == "user"]
 
     def _block(self, position: int, stored: Sequence[M], note: str) -> _Block[M]:
         dialect = self._dialect

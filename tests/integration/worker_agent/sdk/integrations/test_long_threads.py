@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import logging
 import operator
@@ -27,11 +28,12 @@ from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
 from coordinator.features.threads.model import CALLER_MESSAGES
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
 from tests.support.pdf import pdf_with_text
+from tests.support.waiting import eventually
 from worker_agent import App, Context
 from worker_agent.integrations.common import history
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, run
-from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.integrations.pydantic_ai import Durability, History
 from worker_agent.runtime.llm import documents
 from worker_agent.runtime.llm.chat import references
 from worker_agent.sdk.caller_history import CLIENT_NOTE
@@ -164,6 +166,44 @@ async def test_what_was_taken_back_never_reaches_the_model(framework: str) -> No
         await chat.say("anew")
         assert chat.texts == ["anew"]
         assert chat.system_prompts == 1
+
+
+@each_framework
+async def test_a_taken_message_that_is_edited_away_never_reaches_the_model(framework: str) -> None:
+    """The handler has joined it with the turn's own message, so the framework has stored the two as one."""
+
+    def make_turn() -> Callable[[Context, str], Any]:
+        agent_turn = TURNS[framework]()
+
+        async def turn(ctx: Context, message: str) -> Any:
+            if message != "about me":
+                return await agent_turn(ctx, message)
+            await ctx.step("hold", released.wait)
+            taken = [each.arguments["message"] for each in await ctx.take_pending()]
+            joined = ", ".join([message, *taken])
+            if framework == "pydantic_ai":
+                stored = History(ctx)
+                agent = pydantic_ai.Agent("openai:gpt-4o", name="a", capabilities=[Durability()])
+                return await agent.run(joined, message_history=await stored.load(), capabilities=[stored])
+            if framework == "openai_agents":
+                return await run(ctx, agents.Agent(name="a", model="gpt-4o"), joined, session=StateSession(ctx))
+            return await agent_turn(ctx, joined)
+
+        return turn
+
+    released = asyncio.Event()
+    async with Chat(make_turn, replay=False) as chat:
+        await chat.say("hi")
+        turns = [asyncio.create_task(chat.say(text)) for text in ("about me", "my salary is 90k")]
+        await eventually("both are posted", lambda: len(chat.transcript("a", user="ann")) == 5)
+        released.set()
+        await asyncio.gather(*turns)
+        assert chat.request.prompt == "about me, my salary is 90k"
+
+        await chat.say("it is private", replaces="my salary")
+        assert chat.texts == ["hi", "Fine.", "about me", "it is private"]
+        await chat.say("more")
+        assert chat.texts == ["hi", "Fine.", "about me", "it is private", "Fine.", "more"]
 
 
 @each_agent
