@@ -19,7 +19,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.errors import NonDeterministic, OutcomeUnknown, PermanentError, StepTimeout, Suspended, Throttled
 from worker_agent.integrations.common import steps
-from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
+from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, ask_page, decide
 from worker_agent.integrations.common.approvals import approved_by as approved_by
 from worker_agent.integrations.common.carried import CarriedObject
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Conversation, Format, Json, MessageLog, TurnLog
@@ -31,6 +31,7 @@ from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.adapter import Adapter, ClientMessage, ToolCall
 from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.front_end import FrontEnd
 from worker_agent.sdk.steps import Step
 
 with requires_extra("pydantic-ai", "the Pydantic AI integration"):
@@ -43,6 +44,7 @@ with requires_extra("pydantic-ai", "the Pydantic AI integration"):
         RunContext,
         RunUsage,
         Tool,
+        ToolDefinition,
         ToolDenied,
         ToolFailed,
         ToolReturn,
@@ -55,13 +57,14 @@ with requires_extra("pydantic-ai", "the Pydantic AI integration"):
     from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
     from pydantic_ai.models import Model, ModelRequestContext
     from pydantic_ai.models.wrapper import WrapperModel
-    from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
+    from pydantic_ai.toolsets import AbstractToolset, ExternalToolset, FunctionToolset
 
 Deps = TypeVar("Deps")
 T = TypeVar("T")
 
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
 _REMEDY = "durable=False, sequential=True"
+_FRONT_END_TOOLSET = "front_end"
 _USAGE = TypeAdapter(RunUsage)
 
 _run_token = ContextVar("run_token", default="")
@@ -250,9 +253,17 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Deps], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        if not (self.in_durable_context and self._approve and requests.approvals):
+        if not self.in_durable_context:
             return None
-        calls = [PendingCall(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in requests.approvals]
+        results = await _front_end_results(ctx, requests.calls)
+        approvals = await self._decide(ctx, requests.approvals)
+        return requests.build_results(approvals=approvals, calls=results) if approvals or results else None
+
+    async def _decide(self, ctx: RunContext[Deps], asked: list[parts.ToolCallPart]) -> dict[str, bool | ToolDenied]:
+        """Return the decisions on some tool calls, by their ids."""
+        if not self._approve or not asked:
+            return {}
+        calls = [PendingCall(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in asked]
         denials = await decide(
             current_context(),
             calls,
@@ -261,10 +272,8 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
             turn=_turn_of(ctx),
             transcript=_transcript.get(),
         )
-        answers = zip(requests.approvals, denials, strict=True)
-        return requests.build_results(
-            approvals={call.tool_call_id: ToolDenied(denial) if denial else True for call, denial in answers}
-        )
+        answers = zip(asked, denials, strict=True)
+        return {call.tool_call_id: ToolDenied(denial) if denial else True for call, denial in answers}
 
     async def durable_sleep(self, seconds: float) -> None:
         ctx = current_context()
@@ -436,6 +445,32 @@ def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) 
         env: Variables to add for each command.
     """
     return Tool(make_shell(timeout_s, env), sequential=True, metadata={"step": {"workspace": True}})
+
+
+def front_end_toolset(front_end: FrontEnd | None) -> AbstractToolset[Any]:
+    """Return the tools of the user's page, for the `toolsets` of one run. A call waits until the page has run it.
+
+    Args:
+        front_end: The task's parameter of that name. Without a page, the toolset is empty.
+    """
+    functions = [each["function"] for each in front_end.tools] if front_end else []
+    definitions = [
+        ToolDefinition(name=each["name"], description=each["description"], parameters_json_schema=each["parameters"])
+        for each in functions
+    ]
+    return ExternalToolset(definitions, id=_FRONT_END_TOOLSET)
+
+
+async def _front_end_results(run: RunContext[Any], calls: Sequence[parts.ToolCallPart]) -> dict[str, Any]:
+    """Have the page run those of some external calls that are for its tools. Return the results by call id."""
+    known = (run.tool_manager.tools if run.tool_manager else None) or {}
+    names = {name for name, tool in known.items() if tool.tool_def.toolset_id == _FRONT_END_TOOLSET}
+    results: dict[str, Any] = {}
+    for call in calls:
+        if call.tool_name in names:
+            shown = ToolCall(call.tool_call_id, call.tool_name, call.args_as_json_str())
+            results[shown.id] = await ask_page(current_context(), shown, turn=_turn_of(run))
+    return results
 
 
 class History(AbstractCapability[Any]):

@@ -27,6 +27,7 @@ from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType, encode
 from worker_agent.sdk.caller_history import ClientMessage, client_message
 from worker_agent.sdk.context import Context, Selected, Senders, current_context
+from worker_agent.sdk.front_end import wait_for_result
 from worker_agent.sdk.steps import Step, run_step
 from worker_agent.sdk.threads import TOOL_FAILED, ToolCall, UserApprovals, message_entry, result_entry, write_entries
 
@@ -219,6 +220,15 @@ class Adapter:
         with self.acting_for_handler():
             end = await self.ctx._wait_for_signals(f"ctx.wait_for {signal}", WAIT_S_MAX, asked, senders)
         return end and Selected(end.name, json.loads(end.value), end.sender)
+
+    async def front_end_result(self, call: ToolCall) -> str:
+        """Have the user's page run one of `FrontEnd.tools`, and return the result. It waits like `approval`.
+
+        Args:
+            call: The model's call.
+        """
+        with self.acting_for_handler():
+            return await wait_for_result(self.ctx, call)
 
     def history_key(self, key: str) -> str | None:
         """Return the state key of a conversation, or None if the task must keep none.

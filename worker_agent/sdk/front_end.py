@@ -57,16 +57,21 @@ class FrontEnd:
             timeout_s: After so many seconds, the message says that there is no result.
         """
         function = call["function"]
-        signal = f"front_end.{digest(call['id'])}"
         shown = ToolCall(call["id"], function["name"], function["arguments"])
-        asked = UserApprovals({signal: ""}, [shown], is_front_end_call=True)
-        end = await ctx._wait_for_signals(f"front_end.call {shown.name}", timeout_s, asked, "user")
-        content = NO_RESULT
-        if end:
-            value = json.loads(end.value)
-            content = value if isinstance(value, str) else end.value
+        content = await wait_for_result(ctx, shown, timeout_s=timeout_s)
         # A step that returns a tool message stores it in the transcript.
         return await ctx.step("front_end.result", _tool_message, shown.id, content)
+
+
+async def wait_for_result(ctx: Context, call: ToolCall, *, timeout_s: float = WAIT_S_MAX) -> str:
+    """Ask the page to run one of its tools, and return the result."""
+    signal = f"front_end.{digest(call.id)}"
+    asked = UserApprovals({signal: ""}, [call], is_front_end_call=True)
+    end = await ctx._wait_for_signals(f"front_end.call {call.name}", timeout_s, asked, "user")
+    if not end:
+        return NO_RESULT
+    value = json.loads(end.value)
+    return value if isinstance(value, str) else end.value
 
 
 async def _tool_message(call_id: str, content: str) -> dict[str, Any]:

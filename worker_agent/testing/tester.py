@@ -325,6 +325,7 @@ class AppTester:
         thread: str,
         attachments: Sequence[File] = (),
         replaces: int = 0,
+        arguments: Mapping[str, Any] | None = None,
     ) -> str:
         """Post a user's message to a thread, run its turn until that waits or ends, and return the turn's id.
 
@@ -335,6 +336,7 @@ class AppTester:
             thread: The thread's id.
             attachments: Its files.
             replaces: The position of the user's message that this one is an edit of. The thread is rewound to there.
+            arguments: The task's other arguments, such as `front_end`.
         """
         cluster, message = self._cluster, ThreadEvent(text=text)
         for content, media_type, filename in attachments:
@@ -344,7 +346,7 @@ class AppTester:
             else:
                 attachment.reference = str(await upload(cluster.blobs, content))
                 cluster.state.add_blob(user, attachment.reference)
-        return await self._post(name, message, user=user, thread=thread, replaces=replaces)
+        return await self._post(name, message, user=user, thread=thread, replaces=replaces, arguments=arguments)
 
     async def regenerate(self, name: TaskFunction | str, position: int, *, user: str, thread: str) -> str:
         """Rewind a thread to a message of the user, and answer that again. Return the new turn's id like `post`.
@@ -360,13 +362,21 @@ class AppTester:
         return await self._post(name, message_to_repeat(page, position), user=user, thread=thread, replaces=position)
 
     async def _post(
-        self, name: TaskFunction | str, message: ThreadEvent, *, user: str, thread: str, replaces: int
+        self,
+        name: TaskFunction | str,
+        message: ThreadEvent,
+        *,
+        user: str,
+        thread: str,
+        replaces: int,
+        arguments: Mapping[str, Any] | None = None,
     ) -> str:
         cluster = self._cluster
         cluster.offer()
         catalog = cluster.owner.context.catalog
         rewind = new_rewind(replaces) if replaces else None
-        task_id = cluster.submit(turn_submission(catalog, task_name(name), user, thread, message, None, rewind=rewind))
+        submission = turn_submission(catalog, task_name(name), user, thread, message, arguments, rewind=rewind)
+        task_id = cluster.submit(submission)
         await cluster.settle()
         return task_id
 

@@ -1,4 +1,4 @@
-"""Ask a person before a tool runs."""
+"""Ask a person before a tool runs, or have their page run it."""
 
 from __future__ import annotations
 
@@ -58,6 +58,15 @@ def approved_by(*senders: str) -> Approver:
 
 
 ask_caller = approved_by("user")
+
+
+async def ask_page(ctx: Context, call: ToolCall, *, turn: TurnLog | None = None) -> str:
+    """Return the result of a tool that the user's page runs, and store it in the turn's history."""
+    with idle(ctx):
+        result = await Adapter(ctx).front_end_result(call)
+    if turn:
+        await turn.report({call.id: result})
+    return result
 
 
 async def together(calls: Iterable[Awaitable[T]]) -> list[T]:

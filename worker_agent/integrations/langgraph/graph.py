@@ -35,6 +35,7 @@ from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
 from worker_agent.integrations.langgraph.conversation import DIALECT
+from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
 from worker_agent.integrations.langgraph.inputs import with_client_history, with_thread_input
 from worker_agent.integrations.langgraph.run import GraphRun, OpenInterrupt, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
@@ -299,17 +300,24 @@ async def _ask(run: GraphRun, senders: Senders) -> dict[str, Any]:
 
     async def ask(interrupt: OpenInterrupt) -> tuple[str, Any]:
         calls = [shown_call(each) for each in interrupt.tool_calls]
+        if _is_for_page(interrupt):
+            return interrupt.id, await run.adapter.front_end_result(calls[0])
         selected = await run.adapter.approval(interrupt.id, calls, senders, _prompt(interrupt.value))
         if not selected:
             raise PermanentError(f"nobody has answered interrupt {interrupt.id} for a year")
         return interrupt.id, _resume_value(interrupt.value, selected.value)
 
     for interrupt in run.interrupts:
-        await run.adapter.ctx.emit({"signal": interrupt.id, "interrupt": to_plain(interrupt.value)})
+        if not _is_for_page(interrupt):
+            await run.adapter.ctx.emit({"signal": interrupt.id, "interrupt": to_plain(interrupt.value)})
     answers: dict[str, Any] = {}
     for start in range(0, len(run.interrupts), WAITS_MAX):
         answers.update(await together(map(ask, run.interrupts[start : start + WAITS_MAX])))
     return answers
+
+
+def _is_for_page(interrupt: OpenInterrupt) -> bool:
+    return bool(interrupt.tool_calls) and isinstance(interrupt.value, dict) and interrupt.value == FRONT_END_CALL
 
 
 def _prompt(question: Any) -> str:

@@ -15,12 +15,13 @@ with requires_extra("openai-agents", "the OpenAI Agents SDK integration"):
 from worker_agent.integrations.openai_agents import model, tools
 from worker_agent.integrations.openai_agents.running import StreamedRun, run, run_streamed
 from worker_agent.integrations.openai_agents.session import StateSession
-from worker_agent.integrations.openai_agents.tools import repeatable, shell_tool, step_options
+from worker_agent.integrations.openai_agents.tools import front_end_tools, repeatable, shell_tool, step_options
 
 __all__ = [
     "StateSession",
     "StreamedRun",
     "approved_by",
+    "front_end_tools",
     "repeatable",
     "run",
     "run_streamed",

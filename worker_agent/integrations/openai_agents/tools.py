@@ -22,6 +22,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
 from worker_agent.integrations.common import steps
+from worker_agent.integrations.common.approvals import ask_page
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED
@@ -29,7 +30,9 @@ from worker_agent.integrations.openai_agents.runner_call import RunnerCall, curr
 from worker_agent.runtime.outages import find_outage
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.values.payloads import ANY_TYPE, ResultType
-from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.adapter import Adapter, ToolCall
+from worker_agent.sdk.context import current_context
+from worker_agent.sdk.front_end import FrontEnd
 from worker_agent.sdk.steps import Step
 
 Tool = TypeVar("Tool", bound=FunctionTool)
@@ -58,6 +61,30 @@ def shell_tool(*, timeout_s: float = 120, env: Mapping[str, str] | None = None) 
         env: Variables to add for each command.
     """
     return step_options(workspace=True)(agents.function_tool(make_shell(timeout_s, env), failure_error_function=None))
+
+
+def front_end_tools(front_end: FrontEnd | None) -> list[FunctionTool]:
+    """Return the tools of the user's page, to add to a clone of the agent. A call waits until the page has run it.
+
+    Args:
+        front_end: The task's parameter of that name. Without a page, there are no tools.
+    """
+
+    async def invoke(context: ToolContext[Any], arguments: str) -> str:
+        return await ask_page(current_context(), ToolCall(context.tool_call_id, context.tool_name, arguments))
+
+    tools = []
+    for definition in front_end.tools if front_end else ():
+        function = definition["function"]
+        tool = FunctionTool(
+            name=function["name"],
+            description=function["description"],
+            params_json_schema=function["parameters"],
+            on_invoke_tool=invoke,
+            strict_json_schema=False,  # Few pages write their schemas for strict mode.
+        )
+        tools.append(repeatable(tool))
+    return tools
 
 
 def step_options(**options: Any) -> Callable[[Tool], Tool]:

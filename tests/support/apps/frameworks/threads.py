@@ -74,12 +74,12 @@ def pydantic_agent(**options: Any) -> pydantic_ai.Agent[None, str]:
     return agent
 
 
-@app.task(name="pydantic_ai.turn", serial="thread")
+@app.task(name="pydantic_ai.turn", serial="thread", chat=True)
 async def pydantic_turn(message: str) -> str:
     return (await pydantic_agent().run(message)).output
 
 
-@app.task(name="pydantic_ai.explicit", serial=True)
+@app.task(name="pydantic_ai.explicit", serial=True, chat=True)
 async def pydantic_explicit(ctx: Context, message: str) -> str:
     history, agent = History(ctx), pydantic_agent(event_stream_handler=emit_text)
     return (await agent.run(message, message_history=await history.load(), capabilities=[history])).output
@@ -109,7 +109,7 @@ openai_agent = agents.Agent[None](
 openai_agent.tools.append(openai_agent.as_tool("delegate", ""))
 
 
-@app.task(name="openai_agents.turn", serial="thread")
+@app.task(name="openai_agents.turn", serial="thread", chat=True)
 async def openai_turn(ctx: Context, message: str) -> str:
     return str((await run(ctx, openai_agent, message)).final_output)
 
@@ -145,7 +145,7 @@ def graph(interrupt_mode: Any = "batched", **options: Any) -> Any:
     return durable(create_agent(chat_model(), tools, system_prompt=SYSTEM, middleware=middleware), **options)
 
 
-@app.task(name="langgraph.turn", serial="thread")
+@app.task(name="langgraph.turn", serial="thread", chat=True)
 async def graph_turn(message: str) -> str:
     return str((await graph().ainvoke({"messages": [("user", message)]}))["messages"][-1].text)
 

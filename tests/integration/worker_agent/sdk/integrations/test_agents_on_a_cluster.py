@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import requests
 
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
@@ -17,8 +18,9 @@ from coordinator.common.config.sdk import SandboxSettings
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
-from tests.support.apps.frameworks.threads import TURNS, outline
+from tests.support.apps.frameworks.threads import FRAMEWORKS, TURNS, outline
 from tests.support.cluster import unique_name
+from tests.support.gateway import gateway_address
 from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, say, script
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -305,3 +307,38 @@ def test_200_turns_of_a_graph_take_twice_the_storage_of_100(cluster: LocalCluste
             sizes.append((summary := client.users.show(user)).state_bytes + summary.blob_bytes)
     print(f"bytes after 100 and 200 turns: {sizes}")  # noqa: T201
     assert sizes[1] < 2.4 * sizes[0]
+
+
+def post_as(cluster: LocalCluster, user: str, path: str, body: dict[str, Any]) -> requests.Response:
+    token = cluster.client().tokens.create(unique_name("token"), user=user)
+    headers = {"Authorization": f"Bearer {token}", "Connection": "close"}
+    return requests.post(f"http://{gateway_address(cluster, 'w1')}{path}", json=body, headers=headers, timeout=WAIT_S)
+
+
+@pytest.mark.parametrize("task", [*(f"{each}.turn" for each in FRAMEWORKS), "pydantic_ai.explicit"])
+def test_a_chat_client_needs_no_thread(cluster: LocalCluster, task: str, job: str) -> None:
+    """The model counts the user's messages. The second request is a Regenerate."""
+    messages = [
+        {"role": "user", "content": "hi"},
+        {"role": "assistant", "content": "1: hi"},
+        {"role": "user", "content": "more"},
+    ]
+    for _ in range(2):
+        reply = post_as(cluster, job, "/v1/chat/completions", {"model": task, "messages": messages}).json()
+        assert reply["choices"][0]["message"]["content"] == "2: more"
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_a_page_runs_its_own_tools(cluster: LocalCluster, model: ScriptedModel, framework: str, job: str) -> None:
+    path = f"/v1/ag-ui/{framework}.page"
+    prompt = script(job, [call("paint", place="wall"), call("paint", place="door")], "finished")
+    messages = [{"id": "m", "role": "user", "content": prompt}]
+    body = {"threadId": "a", "runId": "r", "messages": messages, "tools": [{"name": "paint", "description": ""}]}
+    assert "pendingToolCallIds" in post_as(cluster, job, path, body).text
+
+    calls = cluster.client().threads.read("a", user=job).events[1].tool_calls
+    messages += [{"id": f"r{each.id}", "role": "tool", "toolCallId": each.id, "content": "painted"} for each in calls]
+    assert "RUN_FINISHED" in post_as(cluster, job, path, body).text
+    lines = outline(cluster.client().threads.read("a", user=job).events)
+    assert lines.count("tool painted") == 2
+    assert lines[-2:] == ["assistant finished", "end succeeded"]
