@@ -642,6 +642,9 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
     ) -> object:
         if isinstance(operation_id, durable.EventStreamHandlerId) and not self._records_events:
             return await body()  # The model's text arrives in the model's step, so `emit_text` ignores these.
+        model_id = getattr(operation_id, "model_id", None)
+        if model_id:  # The name identifies the step, and a deployment may choose another model.
+            name = name.removesuffix(f".{model_id}")
         run = next((each for each in cache_key if isinstance(each, RunContext)), None)
         place = _place(operation_id, run, cache_key)
         has_run = False

@@ -1,0 +1,119 @@
+"""An agent of any framework goes on after a deployment has edited its instructions, its tools' texts or its model."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any
+
+import agents
+import pydantic_ai
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.tools import StructuredTool
+from langchain_openai import ChatOpenAI
+
+from tests.support.apps.frameworks.threads import pay, work
+from tests.support.servers.scripted_model import ScriptedModel, call, script
+from worker_agent import App, Context
+from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.openai_agents import run
+from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.testing import AppTester
+
+
+@dataclass(frozen=True)
+class Version:
+    """What people edit."""
+
+    instructions: str = "Be brief."
+    description: str = "Does it."
+    model: str = "gpt-4o"
+    temperature: float = 0.2
+
+    def prompt(self) -> str:
+        return f"{self.instructions} It is {datetime.now(UTC)}."
+
+
+def pydantic_agent(version: Version, model: str) -> pydantic_ai.Agent[None, str]:
+    tools = [
+        pydantic_ai.Tool[None](work, description=version.description),
+        pydantic_ai.Tool[None](pay, description=version.description, requires_approval=True),
+    ]
+    return pydantic_ai.Agent(
+        f"openai:{model}",
+        name="shop",
+        system_prompt=version.prompt(),
+        instructions=version.prompt,
+        model_settings={"temperature": version.temperature},
+        tools=tools,
+        capabilities=[Durability()],
+    )
+
+
+async def with_pydantic_ai(ctx: Context, version: Version, message: str) -> str:
+    return (await pydantic_agent(version, version.model).run(message)).output
+
+
+async def with_pydantic_ai_and_the_model_of_the_run(ctx: Context, version: Version, message: str) -> str:
+    agent = pydantic_agent(version, Version().model)
+    return (await agent.run(message, model=f"openai:{version.model}")).output
+
+
+async def with_openai_agents(ctx: Context, version: Version, message: str) -> str:
+    agent = agents.Agent[None](
+        name="shop",
+        model=version.model,
+        instructions=version.prompt(),
+        model_settings=agents.ModelSettings(temperature=version.temperature),
+        tools=[
+            agents.function_tool(work, description_override=version.description),
+            agents.function_tool(pay, description_override=version.description, needs_approval=True),
+        ],
+    )
+    return str((await run(ctx, agent, message)).final_output)
+
+
+async def with_langgraph(ctx: Context, version: Version, message: str) -> str:
+    # LangChain shares its connections within a process, but each test has its own event loop.
+    model = ChatOpenAI(
+        model=version.model,
+        temperature=version.temperature,
+        use_responses_api=True,
+        default_headers={"Connection": "close"},
+    )
+    tools = [StructuredTool.from_function(coroutine=each, description=version.description) for each in (work, pay)]
+    middleware: Any = [HumanInTheLoopMiddleware({"pay": True})]
+    graph = durable(create_agent(model, tools, system_prompt=version.prompt(), middleware=middleware))
+    return str((await graph.ainvoke({"messages": [("user", message)]}))["messages"][-1].text)
+
+
+@pytest.mark.parametrize(
+    "answer", [with_pydantic_ai, with_pydantic_ai_and_the_model_of_the_run, with_openai_agents, with_langgraph]
+)
+async def test_a_turn_survives_an_edit_and_its_rollback(
+    model: ScriptedModel, job: str, answer: Callable[[Context, Version, str], Awaitable[str]]
+) -> None:
+    """Each happens during an approval. No reply is paid for twice, and no tool runs twice."""
+    app = App()
+    deployed = Version()
+    edited = replace(deployed, instructions="Be kind.", description="Does it well.", model="gpt-4.1", temperature=0.7)
+
+    @app.task(serial="thread")
+    async def chat(ctx: Context, message: str) -> str:
+        return await answer(ctx, deployed, message)
+
+    replies = [[call(tool, place=f"{job}/{place}")] for tool, place in (("work", "a"), ("pay", "b"), ("pay", "c"))]
+    models = []
+    async with AppTester(app) as tester:
+        turn = await tester.post(chat, script(job, *replies, "done"), user="ann", thread="a")
+        for deployed in edited, Version():  # noqa: B007
+            (signal,) = tester.waits_for(turn)
+            await tester.signal(turn, signal, sender="user")
+            models.append(model.requests[-1]["model"])
+        assert await tester.result(turn) == "done"
+
+    assert models == ["gpt-4.1", "gpt-4o"]
+    assert model.visits(job) == dict.fromkeys(["a", "b", "c", "model/0", "model/1", "model/2", "model/3"], 1)
