@@ -2081,6 +2081,8 @@ class ReplayDifference(Record, proto="task.ReplayDifference"):
     """The names of that step's inputs that differ, if the handler calls it with others."""
     location: str = ""
     """"FILE:LINE" of what the handler does instead, or else of its definition."""
+    can_keep_reply: bool = False
+    """It is in a model call, so an operator can let the task go on with the recorded reply."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2143,6 +2145,8 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """The app's code could not replay it, and it has not got further since."""
     difference: ReplayDifference = field(default_factory=ReplayDifference._absent)
     """Why it is paused."""
+    accepted_differences: Sequence[str] = field(default_factory=list)
+    """The ids of the differences despite which an operator has let it keep its recorded model replies."""
     outage_unix_ms: int = 0
     """Since when it waits for a provider; 0 once it has got further."""
     sequence: int = 0

@@ -58,6 +58,10 @@ class Invocation(NamedTuple):
     thread: str = ""
     thread_position: int = 0
     """For a turn: its thread, and the position of its message there."""
+    accepted_differences: tuple[str, ...] = ()
+    """The ids of the differences in model calls despite which an operator lets the recorded replies stand."""
+    is_same_code: bool = False
+    """Whether this very code has written the journal, so that only the system messages of a model call may differ."""
 
 
 @dataclass(frozen=True)

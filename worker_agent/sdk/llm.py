@@ -15,8 +15,8 @@ from typing import Any, Protocol
 from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.model_calls import REPLY_STEP
-from worker_agent.errors import Throttled
+from coordinator.features.tasks.differences import Difference
+from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.accounts import OPENAI
 from worker_agent.runtime.llm.chat.fallback import first_reply
@@ -37,6 +37,7 @@ from worker_agent.runtime.llm.documents import PdfTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
+from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
 from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
 from worker_agent.runtime.metering.call import ModelResponse
@@ -146,15 +147,17 @@ class Llm:
                 messages = caller.messages
                 stream = True
         conversation = check_messages(messages)
-        if prompt_tokens_max is not None:
-            check_count("prompt_tokens_max", prompt_tokens_max)
-            conversation = trim_history(conversation, prompt_tokens_max)
 
         reply_class = None
         if isinstance(parameters.get("response_format"), type):
             reply_class = parameters["response_format"]
             parameters["response_format"] = response_format_of(reply_class)
         fields = plain_fields(parameters | {"messages": conversation})
+        all_messages = fields["messages"]
+        if prompt_tokens_max is not None:
+            check_count("prompt_tokens_max", prompt_tokens_max)
+            conversation = trim_history(all_messages, prompt_tokens_max)
+            fields["messages"] = conversation
         request = ChatRequest.from_fields(fields)
         if not allow_references:
             request = replace(request, messages=without_references(request.messages))
@@ -176,10 +179,16 @@ class Llm:
         if cache_ttl_s:
             ask = partial(self._ask_unless_cached, ask, fields, ttl_s=cache_ttl_s, stream=stream)
 
-        reply = await self._step(fields, ask, is_shown=is_shown)
+        identity = identify_model_call(fields, all_messages, is_shown=stream)
+        reply = await self._step(identity, ask, is_shown=is_shown)
         if is_shown:
             self._open_calls.add(call["id"] for call in reply.tool_calls)
-        reply.parsed = _parse(reply_class, reply)
+        try:
+            reply.parsed = _parse(reply_class, reply)
+        except ModelError as error:  # A new reply has been checked already, so this one is from the journal.
+            summary = "the recorded reply of a model call does not fit its response_format"
+            difference = Difference(summary=summary, advice="restore the class", step=identity.name)
+            self._replay.fail(NonDeterministic(difference, detail=str(error)))
         return reply
 
     def proxy(
@@ -232,7 +241,8 @@ class Llm:
         ask = partial(self._meter.resources.get(Completions).ask, fields, self._endpoint, self._meter)
         if cache_ttl_s:
             ask = partial(self._ask_unless_cached, ask, fields, ttl_s=cache_ttl_s, stream=False)
-        return await self._step(fields, ask, is_shown=False)
+        identity = identify_model_call(fields, [{"role": "user", "content": prompt}], is_shown=False)
+        return await self._step(identity, ask, is_shown=False)
 
     def _models(self, model: str, fallback: Sequence[str] | None) -> list[str]:
         """Return the models to try, in order."""
@@ -329,7 +339,7 @@ class Llm:
             await self._context.emit(reply.text)
         return reply
 
-    async def _step(self, fields: dict[str, Any], ask: Callable[[], Awaitable[Reply]], *, is_shown: bool) -> Reply:
+    async def _step(self, identity: CallIdentity, ask: Callable[[], Awaitable[Reply]], *, is_shown: bool) -> Reply:
         """Run a call as a step.
 
         If it meets a rate limit, the concurrent calls first store their replies, before the attempt ends. Otherwise a
@@ -354,8 +364,6 @@ class Llm:
                     await wait_for_others()
                 raise
 
-        # `fields` lacks the defaults, so that a change of `[llm]` does not pause the tasks that are under way.
-        identity = CallIdentity(REPLY_STEP, digest([REPLY_STEP, fields]), role="model")
         self._unfinished.add(finished)
         try:
             stored = await self._replay.step(identity, call, ResultType(), events=_events if is_shown else None)

@@ -1125,6 +1125,7 @@ class TaskAssignment(_message.Message):
     NOTICE_FIELD_NUMBER: _builtins.int
     CLAIMED_UNIX_MS_FIELD_NUMBER: _builtins.int
     PAUSES_FIELD_NUMBER: _builtins.int
+    ACCEPTED_DIFFERENCES_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
     THREAD_POSITION_FIELD_NUMBER: _builtins.int
     RESIDENT_MEMORY_MB_FIELD_NUMBER: _builtins.int
@@ -1197,6 +1198,10 @@ class TaskAssignment(_message.Message):
     def notice(self) -> Global___AttemptNotice:
         """What is waiting for it."""
 
+    @_builtins.property
+    def accepted_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """See Task."""
+
     def __init__(
         self,
         *,
@@ -1224,6 +1229,7 @@ class TaskAssignment(_message.Message):
         notice: Global___AttemptNotice | None = ...,
         claimed_unix_ms: _builtins.int = ...,
         pauses: _builtins.int = ...,
+        accepted_differences: _abc.Iterable[_builtins.str] | None = ...,
         thread: _builtins.str = ...,
         thread_position: _builtins.int = ...,
         resident_memory_mb: _builtins.int = ...,
@@ -1233,7 +1239,7 @@ class TaskAssignment(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

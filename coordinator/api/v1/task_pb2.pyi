@@ -687,6 +687,7 @@ class ReplayDifference(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     INPUTS_FIELD_NUMBER: _builtins.int
     LOCATION_FIELD_NUMBER: _builtins.int
+    CAN_KEEP_REPLY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Eight hexadecimal digits, which are equal for all tasks with the same name and summary."""
     summary: _builtins.str
@@ -697,6 +698,8 @@ class ReplayDifference(_message.Message):
     """The name of the recorded step or wait that the handler does not repeat, if the difference is about one."""
     location: _builtins.str
     """"FILE:LINE" of what the handler does instead, or else of its definition."""
+    can_keep_reply: _builtins.bool
+    """It is in a model call, so an operator can let the task go on with the recorded reply."""
     @_builtins.property
     def inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of that step's inputs that differ, if the handler calls it with others."""
@@ -710,10 +713,11 @@ class ReplayDifference(_message.Message):
         step: _builtins.str = ...,
         inputs: _abc.Iterable[_builtins.str] | None = ...,
         location: _builtins.str = ...,
+        can_keep_reply: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "id", b"id", "inputs", b"inputs", "location", b"location", "step", b"step", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "can_keep_reply", b"can_keep_reply", "id", b"id", "inputs", b"inputs", "location", b"location", "step", b"step", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -769,6 +773,7 @@ class TaskInfo(_message.Message):
     LAST_SIGNAL_ID_FIELD_NUMBER: _builtins.int
     IS_PAUSED_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
+    ACCEPTED_DIFFERENCES_FIELD_NUMBER: _builtins.int
     OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -880,6 +885,10 @@ class TaskInfo(_message.Message):
         """Why it is paused."""
 
     @_builtins.property
+    def accepted_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the differences despite which an operator has let it keep its recorded model replies."""
+
+    @_builtins.property
     def pipeline(self) -> Global___StageInfo:
         """Set for pipeline items."""
 
@@ -912,6 +921,7 @@ class TaskInfo(_message.Message):
         last_signal_id: _builtins.str = ...,
         is_paused: _builtins.bool = ...,
         difference: Global___ReplayDifference | None = ...,
+        accepted_differences: _abc.Iterable[_builtins.str] | None = ...,
         outage_unix_ms: _builtins.int = ...,
         sequence: _builtins.int = ...,
         submitted_unix_ms: _builtins.int = ...,
@@ -935,7 +945,7 @@ class TaskInfo(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1113,6 +1123,7 @@ class Task(_message.Message):
     LOSSES_FIELD_NUMBER: _builtins.int
     PAUSES_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
+    ACCEPTED_DIFFERENCES_FIELD_NUMBER: _builtins.int
     OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
@@ -1268,6 +1279,10 @@ class Task(_message.Message):
         """The reason for the last of them."""
 
     @_builtins.property
+    def accepted_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the differences despite which an operator has let it keep its recorded model replies."""
+
+    @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """From the submission."""
 
@@ -1304,6 +1319,7 @@ class Task(_message.Message):
         losses: _builtins.int = ...,
         pauses: _builtins.int = ...,
         difference: Global___ReplayDifference | None = ...,
+        accepted_differences: _abc.Iterable[_builtins.str] | None = ...,
         outage_unix_ms: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
@@ -1351,7 +1367,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2863,6 +2879,8 @@ class ResolveDeadLettersRequest(_message.Message):
     IS_ROUTED_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
+    KEEP_REPLIES_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_ID_FIELD_NUMBER: _builtins.int
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     all: _builtins.bool
     """All dead letters that match `pool` and `queue`."""
@@ -2878,6 +2896,12 @@ class ResolveDeadLettersRequest(_message.Message):
     """With `all`: select the expired tasks instead of the dead letters. `ids` may always name either."""
     paused: _builtins.bool
     """With `all`: select the paused tasks instead, and try them again now. `ids` may always name them, except to drop."""
+    keep_replies: _builtins.bool
+    """With `paused`: let the tasks go on with their recorded model replies. One that is named in `ids` and is not paused
+    by a model call is refused, after the others have been handled.
+    """
+    difference_id: _builtins.str
+    """With `all` and `keep_replies`, which need it: only the tasks that are paused with this ReplayDifference."""
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These tasks. Those that are not dead letters, expired or paused are skipped."""
@@ -2897,11 +2921,13 @@ class ResolveDeadLettersRequest(_message.Message):
         is_routed: _builtins.bool = ...,
         expired: _builtins.bool = ...,
         paused: _builtins.bool = ...,
+        keep_replies: _builtins.bool = ...,
+        difference_id: _builtins.str = ...,
         credential: Global___TaskCredential | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "drop", b"drop", "expired", b"expired", "ids", b"ids", "is_routed", b"is_routed", "paused", b"paused", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "credential", b"credential", "difference_id", b"difference_id", "drop", b"drop", "expired", b"expired", "ids", b"ids", "is_routed", b"is_routed", "keep_replies", b"keep_replies", "paused", b"paused", "pool", b"pool", "queue", b"queue"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -398,6 +398,26 @@ class AsyncTasksClient(Namespace):
         request.states.extend(map(model.parse_state, _as_list(states)))
         return from_proto(records.ListTasksResponse, await self._router.list_tasks(request))
 
+    async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
+        """Let tasks that an edited model call has paused go on with their recorded replies, and return how many.
+
+        Each task accepts its present difference for the rest of its life. This is audited, and cannot be undone.
+
+        Args:
+            ids: The ids of the tasks.
+            difference: Or select all tasks that are now paused with this `difference.id`.
+
+        Raises:
+            InvalidRequest: Both or neither of the arguments are given.
+            Refused: A task is not paused, or not by an edited model call. The other tasks go on.
+        """
+        if bool(ids) == bool(difference):
+            raise InvalidRequest("select the tasks either by their ids or by the id of their difference")
+        request = task_pb2.ResolveDeadLettersRequest(
+            ids=_as_list(ids), all=bool(difference), paused=True, keep_replies=True, difference_id=difference
+        )
+        return await self._router.resolve_dead_letters(request)
+
     async def catalog(self) -> records.Catalog:
         """Return the task and pipeline definitions, and the instances that run them."""
         return from_proto(records.Catalog, await self._router.catalog.refresh())
@@ -431,6 +451,7 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
     _ASYNC = AsyncTasksClient
 
     list = blocking(AsyncTasksClient.list)
+    keep_replies = blocking(AsyncTasksClient.keep_replies)
     catalog = blocking(AsyncTasksClient.catalog)
     undefine = blocking(AsyncTasksClient.undefine)
 

@@ -26,6 +26,7 @@ class Difference:
     location: str = ""
     is_exception: bool = False
     """Whether the handler raises instead of making the recorded call. It is not stored."""
+    can_keep_reply: bool = False
 
 
 def difference_id(task_name: str, summary: str) -> str:
@@ -43,6 +44,7 @@ def to_message(task_name: str, difference: Difference | ReplayDifference) -> Rep
         step=_one_line(difference.step),
         inputs=[_one_line(name) for name in difference.inputs[:INPUTS_MAX]],
         location=_one_line(difference.location),
+        can_keep_reply=difference.can_keep_reply,
     )
 
 

@@ -427,7 +427,8 @@ class TaskRouter:
             by_hash: dict[int, task_pb2.ResolveDeadLettersRequest] = {}
             for task_id in dict.fromkeys(request.ids):
                 await self._get_stage(task_id)  # Change nothing if one is unknown.
-                by_hash.setdefault(model.task_hash(task_id), type(request)(drop=request.drop)).ids.append(task_id)
+                part = type(request)(drop=request.drop, paused=request.paused, keep_replies=request.keep_replies)
+                by_hash.setdefault(model.task_hash(task_id), part).ids.append(task_id)
             responses = await asyncio.gather(
                 *(self.call_at(place, "ResolveDeadLetters", each) for place, each in by_hash.items())
             )

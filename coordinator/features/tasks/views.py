@@ -40,6 +40,7 @@ def publish(task: Task) -> TaskInfo:
         signals=task.signals,
         last_signal_id=task.last_signal_id,
         is_paused=task.pauses > 0,
+        accepted_differences=task.accepted_differences,
         outage_unix_ms=task.outage_unix_ms,
         sequence=task.sequence,
         submitted_unix_ms=task.submitted_unix_ms,

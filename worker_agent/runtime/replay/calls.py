@@ -23,6 +23,7 @@ from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.files import StepFiles
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher
+from worker_agent.runtime.replay.model_calls import ModelCalls
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.progress import Progress
@@ -119,6 +120,7 @@ class Replay:
             waits=waits,
             inspector=inspector,
         )
+        model_calls = ModelCalls(journal, invocation)
         steps = Steps(
             runtime=runtime,
             requests=requests,
@@ -133,6 +135,7 @@ class Replay:
             commits=commits,
             waits=waits,
             matcher=matcher,
+            model_calls=model_calls,
             admit=self.admit,
             is_outage=is_outage,
             inspector=inspector,
@@ -157,6 +160,7 @@ class Replay:
         self._scopes = scopes
         self._emitter = emitter
         self._values = values
+        self._model_calls = model_calls
         self._steps = steps
 
         # The calls that `ctx` makes. They are the parts' own methods, because a wrapper would slow down every turn.
@@ -239,6 +243,7 @@ class Replay:
             else:
                 step_log.append(entry)
         self.journal.load(step_log)
+        self._model_calls.load()
         for record in self.journal.unmatched.values():
             if record.woken_by and record.woken_by.signal_id is not None:
                 self.waits.consumed_signals[record.woken_by.signal_id] = None
@@ -327,7 +332,7 @@ class Replay:
 
     def _pause(self, missing: CallRecord, action: Action) -> None:
         """End an attempt whose handler does not make the call that the journal has next."""
-        difference = explain(missing, action)
+        difference = self._model_calls.explain(missing, action.location) or explain(missing, action)
         if self.journal.stale_key:
             # The new value has caused the difference, so no deployment could remove it. Fail instead of pausing.
             problem = f"another writer changed state key {self.journal.stale_key!r}, and {difference.summary}"

@@ -41,6 +41,17 @@ current_paths: ContextVar[Sequence[str]] = ContextVar("workspace_paths", default
 """The paths that the workspace has had in the current attempt."""
 
 
+class ModelRequest(NamedTuple):
+    """The digests of a request of `ctx.llm`, which let it match an entry after an edit. See model_calls.py."""
+
+    conversation: str
+    """Its messages other than system messages, its `response_format`, and `is_shown`."""
+    system: str
+    options: str
+    """All the rest, such as the model and the tools."""
+    is_shown: bool
+
+
 class CallIdentity(NamedTuple):
     """What identifies a call, except for its enclosing step and its position among equal calls."""
 
@@ -57,6 +68,8 @@ class CallIdentity(NamedTuple):
     """The `fingerprint` of each input, by its name. They only serve to say which input has changed."""
     function: Callable[..., Any] | None = None
     """Its signature has the names of the positional arguments."""
+    request: ModelRequest | None = None
+    """Set for a call of `ctx.llm`."""
 
 
 def digest(value: object) -> str:

@@ -94,12 +94,20 @@ class Journal:
         record.number = self.last_number
         self.unsent.append(record)
 
-    def revise(self, *, dropped: Sequence[int] = (), released: Sequence[int] = (), stale_key: str = "") -> CallRecord:
+    def revise(
+        self,
+        *,
+        dropped: Sequence[int] = (),
+        released: Sequence[int] = (),
+        confirmed: Sequence[int] = (),
+        stale_key: str = "",
+    ) -> CallRecord:
         """Add a `Revision` for later attempts, and return its entry.
 
-        With `stale_key`, it also drops that key's reads, and releases the model calls, since the last commit point.
+        With `stale_key`, it also drops that key's reads since the last commit point, and releases the model calls that
+        follow them.
         """
-        value = compact_json(Revision(list(dropped), list(released)))
+        value = compact_json(Revision(list(dropped), list(released), list(confirmed)))
         record = CallRecord("revision", path="", name=stale_key, role="bookkeeping", value=value)
         self.add(record)
         return record
@@ -134,13 +142,18 @@ def _apply_revision(entry: CallRecord, records: dict[int, CallRecord], since_com
     revision = Revision(*json.loads(entry.value))
     stale_key = entry.name
     if stale_key:
+        has_read_key = False
         for record in since_commit:
             if record.kind == "read" and record.name == stale_key:
                 revision.dropped.append(record.number)
+                has_read_key = True
             # Its request may contain the old value, and the replay then makes another call in its place.
-            if record.role == "model":
+            if record.role == "model" and has_read_key:
                 revision.released.append(record.number)
     for number in revision.dropped:
         records.pop(number, None)
     for number in records.keys() & revision.released:
         records[number].is_ordered = False
+        records[number].is_released = True
+    for number in records.keys() & revision.confirmed:
+        records[number].is_released = False

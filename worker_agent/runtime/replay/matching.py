@@ -208,6 +208,8 @@ class Matcher:
             started_ms=call.started_ms,
             finished_ms=now_ms(),
             file_changes=call.file_changes if call.kind == "step" else [],
+            inputs=call.inputs,
+            request=call.request,
         )
         self._journal.add(cancellation)
         self._order.add(cancellation)

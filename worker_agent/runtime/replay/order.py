@@ -125,6 +125,7 @@ class Order:
         """Remove unmatched entries from the order, so that the replay no longer waits for them."""
         for record in records:
             record.is_ordered = False
+            record.is_released = True
             self._queue.pop(record, None)
             self._unmatched.pop(record, None)
         self._advance()

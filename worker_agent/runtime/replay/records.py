@@ -53,6 +53,18 @@ class WakeCause(NamedTuple):
     sender: str = ""
 
 
+class RecordedRequest(NamedTuple):
+    """What the entry of a call of `ctx.llm` keeps of its `ModelRequest`."""
+
+    position: int
+    """Among the calls of `ctx.llm` in its scope, from 1, in the order in which they began."""
+    conversation: str
+    occurrence: int
+    """Likewise, among those with the same conversation."""
+    system: str
+    options: str
+
+
 @dataclass(eq=False, slots=True)
 class CallRecord:
     """A call and, once it has ended, its outcome."""
@@ -80,6 +92,10 @@ class CallRecord:
     """For the end of a wait, unless its time had come."""
     inputs: Mapping[str, str] | None = None
     """For a step: `CallIdentity.inputs`."""
+    request: RecordedRequest | None = None
+    """For a call of `ctx.llm`."""
+    is_released: bool = False
+    """Whether a revision has put it in doubt, and no identical call has confirmed it since. Only revisions store it."""
 
     # The rest is written together with the entry but is not part of it, so a loaded record does not have it.
     logs: Logs = field(default_factory=dict)
@@ -137,6 +153,8 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
     key = [record.path, record.role, record.began_after, record.number, record.is_ordered, output_ranges, details]
     if record.inputs:
         key.append(record.inputs)
+        if record.request:
+            key.append(record.request)
     return JournalEntry(
         kind=record.kind,
         key=compact_json(key),
@@ -149,7 +167,7 @@ def to_entry(record: CallRecord, stored_value: str) -> JournalEntry:
 
 def from_entry(entry: JournalEntry) -> CallRecord:
     """Undo `to_entry`."""
-    path, role, began_after, number, is_ordered, output_ranges, details, *inputs = json.loads(entry.key)
+    path, role, began_after, number, is_ordered, output_ranges, details, *optional = json.loads(entry.key)
     record = CallRecord(
         entry.kind,
         path=path,
@@ -161,7 +179,8 @@ def from_entry(entry: JournalEntry) -> CallRecord:
         value=entry.value,
         started_ms=entry.started_unix_ms,
         finished_ms=entry.finished_unix_ms,
-        inputs=inputs[0] if inputs else None,
+        inputs=optional[0] if optional else None,
+        request=RecordedRequest(*optional[1]) if len(optional) > 1 else None,
     )
     if output_ranges:
         record.output = [index for start, stop in output_ranges for index in range(start, stop)]

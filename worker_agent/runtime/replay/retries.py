@@ -7,7 +7,7 @@ if a call that began after it has succeeded, in the same enclosing step or handl
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from worker_agent.runtime.replay.records import HANDLER_PATH, CallRecord, depth, enclosing_steps, parent_path
@@ -19,6 +19,8 @@ class Revision(NamedTuple):
     dropped: list[int]
     released: list[int]
     """A replay may still use these, but does not have to match them."""
+    confirmed: Sequence[int] = ()
+    """Released model calls that a replay has made again with an identical request, so their replies still hold."""
 
 
 def forget_failures(records: Collection[CallRecord]) -> Revision | None:

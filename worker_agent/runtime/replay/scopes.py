@@ -76,6 +76,11 @@ class CallScope:
         self.occurrences[digest] = count
         return f"{self.path}/{digest}.{count}"
 
+    def count(self, kind: str) -> int:
+        """Count a call of some kind, apart from its path, and return how many there have been."""
+        self.occurrences[kind] = self.occurrences.get(kind, 0) + 1
+        return self.occurrences[kind]
+
     def peek_path(self, digest: str) -> str:
         """Return the path that `next_path` would return, without counting the call."""
         count = self.occurrences.get(digest, 0) + 1

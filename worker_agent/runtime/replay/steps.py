@@ -28,6 +28,7 @@ from worker_agent.runtime.replay.files import StepFiles
 from worker_agent.runtime.replay.identity import CallIdentity, without_paths
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms
+from worker_agent.runtime.replay.model_calls import ModelCalls
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.pending import Pending
@@ -62,6 +63,7 @@ class Steps:
         commits: Commits,
         waits: Waits,
         matcher: Matcher,
+        model_calls: ModelCalls,
         admit: Callable[[str], str],
         is_outage: Callable[[Exception], object],
         inspector: Inspector | None,
@@ -81,6 +83,7 @@ class Steps:
         self._commits = commits
         self._waits = waits
         self._matcher = matcher
+        self._model_calls = model_calls
         self._admit = admit
         self._is_outage = is_outage
         self._inspector = inspector
@@ -114,6 +117,10 @@ class Steps:
         path = outer.next_path(identity.digest)
         call = self._matcher.begin("step", outer, path=path, name=identity.name, role=identity.role)
         call.inputs = identity.inputs
+        # An entry that needs no match is only a cache, because nothing would show that it has answered the wrong call.
+        if identity.request and call.is_ordered:
+            self._match_model_call(call, outer, identity)
+            path = call.path
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:
@@ -142,6 +149,14 @@ class Steps:
             for work in enclosing.chain():
                 work.has_effects = True
         return value
+
+    def _match_model_call(self, call: CallRecord, scope: CallScope, identity: CallIdentity) -> None:
+        try:
+            outdated = self._model_calls.match(call, scope, identity)
+        except NonDeterministic as error:
+            self._fatal.fail(error)
+        if outdated:
+            self.reopen(outdated)
 
     def _refuse_second_caller(self, scope: CallScope, identity: CallIdentity, caller: object) -> None:
         """Fail the task if two branches make equal opaque calls. Only their order tells them apart, and it may vary."""

@@ -165,6 +165,8 @@ def end_attempt(
         _wait_out_outage(row, now_ms, asked_s=max(0, result.retry_after_s), settings=settings, rng=rng)
     elif task.pauses:
         delay_s = backoff_s(task.pauses, PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX) * rng.uniform(0.8, 1)
+        if task.difference.id in task.accepted_differences:  # An operator has accepted it while this attempt ran.
+            delay_s = PAUSE_DELAY_S_MIN
         _suspend(task, task_pb2.WakeCondition(until_unix_ms=now_ms + round(1000 * delay_s)), now_ms)
     elif result.retry_after_s > WAIT_S_MAX:
         finish(row, FAILED, now_ms, error=f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")

@@ -378,6 +378,10 @@ class Owner:
         """See `Control.redrive`."""
         self.control.redrive(home, row)
 
+    def keep_replies(self, home: Home, row: TaskRow) -> None:
+        """See `Control.keep_replies`."""
+        self.control.keep_replies(home, row)
+
     def follow_task(
         self, home: Home, row: TaskRow, *, after: TaskOutput | None, wake: Callable[[Subscriber], None]
     ) -> TaskFollower:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from itertools import starmap
 
@@ -16,6 +17,7 @@ from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
+from worker_agent.tasks.owner.store.live import LiveTask
 
 CONCURRENT_HOMES = 50
 
@@ -34,7 +36,9 @@ class Resolution:
     def resolve(self, owner: Owner, home: Home, row: TaskRow) -> None:
         """Resolve one task, or skip it if it is neither a dead letter, expired nor paused. Call it in the driver."""
         row = owner.table.current(home, row)
-        if row.task.state in model.REDRIVABLE_STATES:
+        if self._request.keep_replies:
+            self._keep_replies(owner, home, row)
+        elif row.task.state in model.REDRIVABLE_STATES:
             try:
                 if self._request.drop:
                     owner.retention.delete(home, row)
@@ -54,6 +58,9 @@ class Resolution:
         listing.check_queue(self._request.queue)
         owners = await self._owners.confirmed()
         self._response.ranges.extend(ranges_of(owners))
+        if self._request.keep_replies:
+            await self._keep_all_replies(owners)
+            return
         if self._request.paused:
             for pool in self._owners.node.dispatcher.pools.values():
                 for entry in pool.obstacles.paused:
@@ -88,6 +95,30 @@ class Resolution:
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
                 self.resolve(owner, home, row)
         return next_after
+
+    async def _keep_all_replies(self, owners: Sequence[Owner]) -> None:
+        """Let the tasks go on that are paused with the request's difference. An owner has them all in memory."""
+        paused = {entry for pool in self._owners.node.dispatcher.pools.values() for entry in pool.obstacles.paused}
+        tasks = [(owner, entry) for owner in owners for entry in owner.table.entries.values() if entry in paused]
+        for start in range(0, len(tasks), CONCURRENT_HOMES):
+            await asyncio.gather(*starmap(self._keep_replies_if_same, tasks[start : start + CONCURRENT_HOMES]))
+
+    async def _keep_replies_if_same(self, owner: Owner, entry: LiveTask) -> None:
+        def change() -> None:
+            row = owner.table.row(entry.home, entry.id)
+            # It may have gone on or ended since it was listed.
+            is_paused = row and row.task.pauses and row.task.state not in model.FINAL_STATES
+            if row and is_paused and row.task.difference.id == self._request.difference_id:
+                self._keep_replies(owner, entry.home, row)
+
+        await self._driver.ask(entry.home, change, is_change=True)
+
+    def _keep_replies(self, owner: Owner, home: Home, row: TaskRow) -> None:
+        try:
+            owner.keep_replies(home, row)
+            self._response.count += 1
+        except Refused as error:
+            self._refusals.append(error)
 
     def _resume(self, entry: QueueEntry) -> None:
         if self._matches(entry.pool, entry.queue):

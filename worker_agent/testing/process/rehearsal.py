@@ -25,7 +25,7 @@ async def rehearse(runner: Runner, invocation: Invocation, original: Transport) 
     replay = _Rehearsal(original)
     failure = None
     try:
-        await runner.run(invocation._replace(may_resume=True), replay)
+        await runner.run(invocation._replace(may_resume=True, is_same_code=True), replay)
     except NonDeterministic:
         raise
     except Exception as error:

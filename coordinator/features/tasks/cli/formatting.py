@@ -58,6 +58,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         ("pipeline", pipeline.name and f"{pipeline.name}, stage {task.pipeline.stage + 1} of {len(pipeline.stages)}"),
         ("state", _state_text(task)),
         *(difference_facts(task.difference) if task.is_paused else [("reason", task.waiting_reason)]),
+        ("accepted", ", ".join(f"difference {each}" for each in task.accepted_differences)),
         ("signals", signals and f"{signals} (not taken yet)"),
         ("error", task.error),
         ("user", task.user),

@@ -274,6 +274,31 @@ def cancel(session: Session, task_id: str) -> int:
     return exit_status
 
 
+@tasks.command("keep-replies")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--difference", default="", metavar="ID", help="Select all tasks that are paused with this difference.")
+@pass_session
+def keep_replies(session: Session, ids: tuple[str, ...], difference: str) -> int:
+    """Let tasks that an edited prompt has paused go on.
+
+    The model calls that differ get their recorded replies. Use it if those still mean the same to the new code. It is
+    audited, and cannot be undone. `tasks show` and `tasks list` name a paused task's difference.
+
+    \b
+    Examples:
+      clusterctl tasks keep-replies "$id"
+      clusterctl tasks keep-replies --difference 3fa19c04
+    """
+    if bool(ids) == bool(difference):
+        raise click.UsageError("give either task ids or --difference")
+    count = session.client(TasksClient).keep_replies(ids, difference=difference)
+    session.show({"count": count}, lambda: f"let {count} task{'' if count == 1 else 's'} go on")
+    if not count:
+        echo(f"error: no task is paused with difference {difference}; see `clusterctl tasks list`", err=True)
+        return EXIT_FAILED
+    return 0
+
+
 @tasks.command()
 @click.argument("task_id", metavar="ID")
 @click.argument("name")

@@ -40,6 +40,7 @@ def invocation_of(assignment: TaskAssignment) -> Invocation:
         was_paused=assignment.pauses > 0,
         thread=assignment.thread,
         thread_position=assignment.thread_position,
+        accepted_differences=tuple(assignment.accepted_differences),
     )
 
 

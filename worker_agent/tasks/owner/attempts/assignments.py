@@ -55,6 +55,7 @@ def _add_history(sent: TaskAssignment, attempt: OwnerAttempt) -> None:
     sent.isolate = task.isolate
     sent.restarts = task.restarts
     sent.pauses = task.pauses
+    sent.accepted_differences.extend(task.accepted_differences)
     sent.steps = row.steps
     sent.outputs = task.outputs
     sent.notice.CopyFrom(attempt.full_notice())

@@ -1,4 +1,4 @@
-"""Signal, cancel, wake and redrive tasks. Pure.
+"""Signal, cancel, wake, redrive and unpause tasks. Pure.
 
 A running task is only told, and stays as it is until its attempt ends. Any other task changes state at once. Repeating
 a signal or a cancellation changes nothing.
@@ -10,8 +10,8 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
 from coordinator.common.model.clock import Clock
-from coordinator.common.model.errors import Forbidden, TaskFinished
-from coordinator.features.tasks import model
+from coordinator.common.model.errors import Forbidden, RefusalReason, Refused, TaskFinished
+from coordinator.features.tasks import differences, model
 from coordinator.features.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.owner import admission, lifecycle, questions
 from worker_agent.tasks.owner.operations.propagation import Propagation
@@ -145,6 +145,39 @@ class Control:
         row.cancels_children = False
         row.ClearField("told_until")
         self._placement.place(home, row)
+
+    def keep_replies(self, home: Home, row: TaskRow) -> None:
+        """Let a task that a changed model call has paused go on with the recorded reply, now and in later replays.
+
+        Raises:
+            Refused: The task is not paused, or not in a way that a recorded reply can resolve.
+        """
+        row = self._table.current(home, row)
+        task = row.task
+        is_paused = task.pauses > 0 and task.state not in model.FINAL_STATES
+        if not is_paused and task.accepted_differences:
+            return  # The request has been repeated.
+        if not is_paused:
+            raise Refused(
+                RefusalReason.PRECONDITION, f"task {task.id} is not paused; see `clusterctl tasks show {task.id}`"
+            )
+        if not task.difference.can_keep_reply:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"task {task.id} is not paused by an edited model call, so no recorded reply can end its pause: "
+                f"{differences.describe(task.difference)}; roll back, use ctx.patched, or cancel the task",
+            )
+
+        if task.difference.id not in task.accepted_differences:
+            task.accepted_differences.append(task.difference.id)
+        attempt = self._table.attempt_of(task.id)
+        if attempt:
+            self._table.save(home, row)
+            attempt.ask_to_yield()  # It began without this, and may wait for minutes before it pauses again.
+        elif task.HasField("wait"):
+            self._placement.wake(home, row)
+        else:
+            self._table.save(home, row)
 
 
 def _add_signal(task: Task, signal: TaskSignal, now_ms: int) -> TaskSignal:

@@ -7,9 +7,11 @@ from collections import Counter
 import pytest
 
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
+from coordinator.common.model.errors import Refused
 from coordinator.features.tasks import views
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner.followers import Subscriber
+from worker_agent.tasks.owner.machine import Owner
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
 ERROR = f"ModelOutage: {FAULT}: cannot answer a secret prompt"
@@ -240,6 +242,45 @@ def test_a_rollback_resumes_a_paused_task_at_once_on_the_restored_instance(fleet
     if failover == "after":
         fleet.failover()
     assert [(each.task_id, fleet.holder(task)) for each in fleet.assigned] == [(task, "w3")]
+
+
+EDITED_PROMPT = {"summary": "a model call differs", "can_keep_reply": True}
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_task_that_may_keep_its_replies_is_tried_at_once_and_always_told_so(fleet: Fleet, is_running: bool) -> None:
+    """It has been paused so often that its next retry is minutes away. One that is being retried makes way."""
+    fleet.attach()
+    task = fleet.submit("chat", user="ann")
+    for _ in range(12):
+        fleet.finish("PAUSED", difference=EDITED_PROMPT)
+        until_assigned(fleet)
+    difference_id = fleet.task(task).difference.id
+    if not is_running:
+        fleet.finish("PAUSED", difference=EDITED_PROMPT)
+    fleet.on_task(Owner.keep_replies, task)
+    if is_running:
+        assert fleet.assigned[0].news.must_yield
+        fleet.finish("PAUSED", difference=EDITED_PROMPT)
+        assert until_assigned(fleet) == 1
+
+    for _ in range(2):
+        assert fleet.assigned[0].assignment.accepted_differences == [difference_id]
+        fleet.assigned[0].suspend(60)
+        fleet.failover()
+        fleet.on_task(Owner.keep_replies, task)  # A caller may repeat its request.
+        assert until_assigned(fleet) >= 59
+
+
+def test_only_a_pause_at_a_model_call_can_be_ended_with_its_reply(fleet: Fleet) -> None:
+    fleet.attach()
+    task = fleet.submit("chat", user="ann")
+    with pytest.raises(Refused, match="is not paused; see"):
+        fleet.on_task(Owner.keep_replies, task)
+    fleet.finish("PAUSED", difference={"summary": DIFFERENCE})
+    with pytest.raises(Refused, match="is not paused by an edited model call"):
+        fleet.on_task(Owner.keep_replies, task)
+    assert not fleet.task(task).accepted_differences
 
 
 @pytest.mark.parametrize("rival", ["earlier message", "later message", "version"])

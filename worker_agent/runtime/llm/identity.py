@@ -1,0 +1,52 @@
+"""Identify a call of `ctx.llm`, so that a replay can tell which parts of its request have changed. Pure.
+
+replay/model_calls.py decides what follows from a change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from coordinator.features.tasks.model_calls import REPLY_STEP
+from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, digest, fingerprint
+from worker_agent.runtime.replay.model_calls import STREAM_INPUT
+
+_SYSTEM_ROLES = ("system", "developer")
+_PART_NAMES = {"user": "user messages", "assistant": "assistant messages", "tool": "tool results"}
+_NOT_OPTIONS = ("messages", "prompt", "response_format")
+_DIGEST_CHARS = 16
+"""These digests are compared only within one task, and every model call stores them."""
+
+
+def identify_model_call(
+    fields: Mapping[str, Any], messages: Sequence[Mapping[str, Any]], *, is_shown: bool
+) -> CallIdentity:
+    """Return the identity of a model call.
+
+    Args:
+        fields: The request as plain JSON. It lacks the defaults of `[llm]`, so a change of those is no difference.
+        messages: All of its messages, before any were dropped to fit a budget. A longer system prompt drops more.
+        is_shown: Whether the reply is streamed to the task's caller.
+    """
+    system = [each for each in messages if each["role"] in _SYSTEM_ROLES]
+    others = [each for each in messages if each["role"] not in _SYSTEM_ROLES]
+    parts = {name: digest([each for each in others if each["role"] == role]) for role, name in _PART_NAMES.items()}
+    parts["response_format"] = digest(fields.get("response_format"))
+    parts[STREAM_INPUT] = digest(is_shown)
+    order_of_roles = [each["role"] for each in others]
+    options = {name: value for name, value in fields.items() if name not in _NOT_OPTIONS}
+
+    request = ModelRequest(
+        conversation=digest([parts, order_of_roles])[:_DIGEST_CHARS],
+        system=digest(system)[:_DIGEST_CHARS],
+        options=digest(options)[:_DIGEST_CHARS],
+        is_shown=is_shown,
+    )
+    return CallIdentity(
+        REPLY_STEP,
+        digest([REPLY_STEP, fields]),
+        role="model",
+        inputs={name: fingerprint(part) for name, part in parts.items()},
+        request=request,
+    )
