@@ -8,6 +8,7 @@ VERSION = 0
 PIECES = 10
 
 app = App()
+app.pool("default", slots=64)
 
 
 @app.task(serial=True)

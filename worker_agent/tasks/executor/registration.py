@@ -14,7 +14,7 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterAppRequest
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
-from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.tasks.executor.health import AppChecks
@@ -110,8 +110,13 @@ class Registration:
             return
         part = own_part(request, self._constraints, self._catalog.current.tasks)
         async with self._sending:
+            was_uncertain = self._may_have_candidate
             self._may_have_candidate = True
-            await self._cluster.internal.register_app(part)
+            try:
+                await self._cluster.internal.register_app(part)
+            except DefiniteError:  # Registering the old code again would undo what other workers have reloaded.
+                self._may_have_candidate = was_uncertain
+                raise
             # This worker's owners check arguments against its catalog, so fetch it before the switch. Keep the lock
             # meanwhile, because the new catalog wakes `follow_catalog`, which would register the old code.
             catalog = await self._catalog.get(lambda _: False)
