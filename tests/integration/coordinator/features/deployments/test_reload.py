@@ -68,6 +68,13 @@ class Site:
         (self.libraries / "pricing.py").write_text(f"PRICE = {price}")
         self.env_file.write_text(f"OUTAGE_FILE={self.outage_file}\n{variables}\n")
 
+    def start_daemons(self) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(self.current)
+            patch.setenv("PWD", str(self.current))
+            patch.setenv("PYTHONPATH", str(self.libraries), prepend=os.pathsep)
+            self.cluster.start()
+
     def reload(self, *arguments: str) -> tuple[int, str]:
         done = run_clusterctl("--config", self.cluster.config_path, "reload", *arguments, merges_output=True)
         return done.returncode, done.stdout
@@ -129,11 +136,7 @@ def started(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
             site.cluster.process(worker_id).arguments = ("--env-file", str(site.env_file))
         if is_fleet:  # Unlike w2, it has a shard worker's certificate.
             site.cluster.process("w3").arguments += ("--stateless",)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.chdir(site.current)
-            patch.setenv("PWD", str(site.current))
-            patch.setenv("PYTHONPATH", str(site.libraries), prepend=os.pathsep)
-            site.cluster.start()
+        site.start_daemons()
         site.cluster.wait_ready()
         wait_for_instances(site.cluster)
         site.client = site.cluster.client()
@@ -375,6 +378,25 @@ def test_a_handler_cannot_change_the_new_release(site: Site) -> None:
         pytest.skip("needs mount namespaces")
     site.deploy(SOURCE + "\n@app.task\ndef may_write():\n    return os.access(__file__, os.W_OK)")
     assert site.call("may_write") is False
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "addition",
+    ["import missing", "app.on_startup(lambda: 1 / 0)", HANGING_HOOK.format(gate="never")],
+    ids=["import", "failing hook", "hanging hook"],
+)
+def test_a_reload_repairs_a_worker_that_has_started_with_a_broken_app(site: Site, addition: str) -> None:
+    """The broken version has other parameters, which must never reach the catalog."""
+    site.cluster.stop(["w1"])
+    site.write(SOURCE.replace("crash", "burn") + addition)
+    site.start_daemons()
+    site.cluster.wait_ready()
+    task = site.client.tasks.submit("describe", {"crash": False})
+    site.deploy(TWO, "--force")
+    assert task.result(WAIT_S) == ["two", 1, "hello"]
+    assert httpx.post(f"http://{gateway_address(site.cluster, 'w1')}/hook", timeout=WAIT_S).text == "two"
+    site.wait_for_old_processes_to_end()
 
 
 @pytest.mark.full
