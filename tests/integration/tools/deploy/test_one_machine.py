@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(INSTALL_S)]
 CONFIG = "export CLUSTER_CONFIG=~/.local/state/coordinator/serve/cluster.toml"
 CHAT = """clusterctl tasks submit chat --user ann --args '{"message": "again"}' --wait"""
 _APP_WITH_A_VARIABLE = """import os
-from worker_agent import App
+from worker_agent import App, Context
 
 app = App()
 GREETING = os.environ["GREETING"]
@@ -29,6 +29,11 @@ GREETING = os.environ["GREETING"]
 @app.task
 async def greet() -> str:
     return GREETING
+
+@app.task
+async def order(ctx: Context) -> None:
+    await ctx.step(os.environ.get("STEP", "charge"), str, 1)
+    await ctx.wait_for("approval")
 """
 _PREPARE = """
 ip route add default dev host0
@@ -144,6 +149,10 @@ def test_an_app_with_variables_under_sudo(network: Network) -> None:
     assert "KeyError: 'GREETING'" in host.run("journalctl")
     assert "hush" in as_ann(f"{in_session}systemctl --user is-active fleet; {greet}")
     assert "hush-2" in as_ann(f"{in_session}echo GREETING=hush-2 > {variables}\n{reload}\n{greet}")
+    as_ann("clusterctl tasks submit order; until clusterctl tasks list --state waiting | grep order; do sleep 1; done")
+    as_ann(f"{in_session}echo STEP=renamed >> {variables}\n{reload}", 1)
+    assert "tasks would pause" in host.run("journalctl")
+    as_ann(f"sed -i /STEP/d {variables}")
     assert host.run("pgrep -fu ann 'worker-[a]gent'") == worker
 
     # A new virtual environment, with the packages of this one.
