@@ -9,3 +9,13 @@ app.plain_model()
 @app.task(serial="thread", chat=True)
 async def ask(ctx: Context, message: str) -> str:
     return (await ctx.llm.chat(message)).text
+
+
+@app.task
+async def research(ctx: Context, question: str) -> str:
+    return (await ctx.llm.chat(question)).text
+
+
+@app.task(serial="thread", chat=True)
+async def delegate(ctx: Context, message: str) -> str:
+    return await ctx.call(research, {"question": message})

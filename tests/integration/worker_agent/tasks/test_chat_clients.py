@@ -121,5 +121,6 @@ def test_a_user_over_budget_is_told_when_it_renews(cluster: LocalCluster) -> Non
     wait_until(lambda: "tokens_per_month" in quotas.usage("eve").accounts[0].limits, "the limit applies")
     with chat_client(cluster, "eve") as client:
         client.chat.completions.create(model="ask", messages=[{"role": "user", "content": "spend"}])
-        with pytest.raises(InternalServerError, match=r"It renews on 1 \w+ at 00:00 UTC"):
-            client.chat.completions.create(model="ask", messages=[HI])
+        for task in "ask", "delegate":  # The second one awaits a child that calls the model.
+            with pytest.raises(InternalServerError, match=r"It renews on 1 \w+ at 00:00 UTC"):
+                client.chat.completions.create(model=task, messages=[HI])
