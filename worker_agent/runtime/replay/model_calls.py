@@ -10,8 +10,9 @@ entry that has other inputs. The invariant: the handler never acts on the reply 
    value that has changed since.
 4. Calls with the same conversation differ only in what may be edited, so an insertion or a swap can look like an edit.
    The task is paused if two of them have changed their system messages, or if one makes the request of another.
+   Concurrent ones may also begin in another order, so until a commit point follows, only their own entries answer them.
 5. A call with another conversation pauses the task like any changed step. An operator may accept that difference, or
-   the first of rule 4. The reply of the call that had the same position then stands.
+   a doubt of rule 4. The reply of the call that had the same position then stands.
 
 A reply that stands for the wrong call does no harm before rule 4 finds out, because a replay has no effects.
 """
@@ -76,8 +77,17 @@ class ModelCalls:
                 self._by_conversation[scope_path, request.conversation, request.occurrence] = record
                 self._by_position[scope_path, request.position] = record
 
-    def match(self, call: CallRecord, scope: CallScope, identity: CallIdentity) -> CallRecord | None:
+    def match(
+        self, call: CallRecord, scope: CallScope, identity: CallIdentity, *, may_be_new: bool
+    ) -> CallRecord | None:
         """Give a call that begins now the path of the entry that answers it, if there is one.
+
+        Args:
+            call: The call.
+            scope: Where it is made.
+            identity: Its identity, with a `request`.
+            may_be_new: Whether even unchanged code could make it for the first time here, because it is in a branch
+                that the last attempt may not have finished.
 
         Returns:
             The call's entry if that is outdated. The caller must drop it, so that the model is asked again.
@@ -87,12 +97,14 @@ class ModelCalls:
         """
         request = identity.request
         assert request
+        occurrence = scope.count(request.conversation)
         call.request = RecordedRequest(
             position=scope.count("model calls"),
             conversation=request.conversation,
-            occurrence=scope.count(f"conversation {request.conversation}"),
+            occurrence=occurrence,
             system=request.system,
             options=request.options,
+            has_twin=occurrence > 1,
         )
 
         identical = self._journal.unmatched.get(call.path)
@@ -104,18 +116,35 @@ class ModelCalls:
             summary = "a model call has the request of another one, as if calls were inserted or swapped"
             raise NonDeterministic(Difference(summary=summary, advice=ADVICE, step=call.name))
 
-        same_conversation = self._by_conversation.get((scope.path, request.conversation, call.request.occurrence))
+        same_conversation = self._by_conversation.get((scope.path, request.conversation, occurrence))
         if same_conversation and self._is_available(same_conversation):
+            if may_be_new and self._may_belong_to_twin(same_conversation):
+                return None
             return self._match_edited(call, scope, request, same_conversation)
         same_position = self._by_position.get((scope.path, call.request.position))
         if same_position and self._is_available(same_position):
             self._match_if_accepted(call, identity, same_position)
         return None
 
+    def note_twins(self, call: CallRecord, scope: CallScope) -> None:
+        """Complete the entry of a call that is about to end."""
+        assert call.request
+        call.request = call.request._replace(has_twin=scope.occurrences[call.request.conversation] > 1)
+
     def explain(self, missing: CallRecord, location: str) -> Difference | None:
         """Return how a model call differs from an entry that the replay has not matched, if one took its position."""
         difference = self._differences.get(missing)
         return replace(difference, location=location) if difference else None
+
+    def _may_belong_to_twin(self, recorded: CallRecord) -> bool:
+        """Return whether to leave an entry for another branch. The task is paused only if none matches it."""
+        assert recorded.request
+        if not recorded.request.has_twin:
+            return False
+        summary = "one of several concurrent model calls with the same messages has changed"
+        difference = Difference(summary=summary, advice=_ADVICE_FOR_EDIT, step=recorded.name, can_keep_reply=True)
+        self._differences[recorded] = difference
+        return not self._is_accepted(difference)
 
     def _match_edited(
         self, call: CallRecord, scope: CallScope, request: ModelRequest, recorded: CallRecord

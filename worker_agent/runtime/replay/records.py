@@ -63,6 +63,8 @@ class RecordedRequest(NamedTuple):
     """Likewise, among those with the same conversation."""
     system: str
     options: str
+    has_twin: bool
+    """Whether another call with the same conversation had begun when this one ended."""
 
 
 @dataclass(eq=False, slots=True)

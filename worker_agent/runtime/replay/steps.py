@@ -139,6 +139,8 @@ class Steps:
                     call.events = events(value)
                 if checkpoint:
                     call.checkpoint = checkpoint()
+                if call.request:
+                    self._model_calls.note_twins(call, outer)
                 self._journal.discard_inside(path)
                 await self._matcher.end(call, write=self._writer.flush)
             return value
@@ -151,8 +153,9 @@ class Steps:
         return value
 
     def _match_model_call(self, call: CallRecord, scope: CallScope, identity: CallIdentity) -> None:
+        may_be_new = current_caller() is not scope.owner and not self._commits.is_behind
         try:
-            outdated = self._model_calls.match(call, scope, identity)
+            outdated = self._model_calls.match(call, scope, identity, may_be_new=may_be_new)
         except NonDeterministic as error:
             self._fatal.fail(error)
         if outdated:

@@ -16,7 +16,8 @@ from coordinator.common.model.errors import TaskFailed
 from tests.support.drivers.deployment import DeployingTester
 from worker_agent import App, Context
 from worker_agent.errors import NonDeterministic
-from worker_agent.testing import AppTester, ModelRequest, StandInModel, ToolCall
+from worker_agent.runtime.llm.errors import ModelError
+from worker_agent.testing import AppTester, HttpError, ModelRequest, StandInModel, ToolCall
 
 pytestmark = pytest.mark.usefixtures("small_trust_store")
 
@@ -196,6 +197,30 @@ async def test_concurrent_calls_keep_their_own_replies() -> None:
 
     assert await edit_during_wait(judges("a", "b", "c"), judges("a", "B", "c")) == [["a"], ["b"], ["c"]]
     assert await edit_during_wait(judges("a", "b", "c"), judges("c", "a", "b")) == [["c"], ["a"], ["b"]]
+
+
+async def test_a_retry_that_starts_its_branches_in_another_order_mixes_no_replies() -> None:
+    """The code is unchanged, as with threads. The call that had failed now comes first, in the other's place."""
+    order = ["a", "b"]
+    failures = [HttpError(400)]
+
+    async def judge(ctx: Context, system: str) -> tuple[str, str]:
+        (reply,) = await ask(system, stream=True)(ctx)
+        return system, reply
+
+    async def code(ctx: Context) -> dict[str, str]:
+        return dict(await asyncio.gather(*(judge(ctx, system) for system in order)))
+
+    def answer(request: ModelRequest) -> str | HttpError:
+        return failures.pop() if failures and echo_system(request) == "b" else echo_system(request)
+
+    deployment = Deployment(code, StandInModel(default=answer))
+    async with deployment.running() as tester:
+        with pytest.raises(ModelError):
+            await tester.run("job", user="ann", task_id="t")
+        order.reverse()
+        assert await tester.run("job", user="ann", task_id="t") == {"a": "a", "b": "b"}
+    assert len(deployment.model.requests) == 3
 
 
 async def test_a_longer_system_prompt_may_push_history_out_of_the_budget() -> None:
