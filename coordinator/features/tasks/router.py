@@ -45,6 +45,8 @@ CredentialSource = Callable[[], TaskCredential]
 RECONNECT_S = 0.2
 JOURNAL_POLL_S = 0.5
 GATHER_TIMEOUT_S = 3.0
+LIST_S_PER_ROW = 0.003
+"""A list gets this much longer for each row of its limit. An overloaded worker has needed 15 s for 10,000."""
 """How long lists and counts wait for a shard."""
 LARGE_TIMEOUT_S = 120.0
 """Added for each submission with large arguments, which the owner downloads and validates in turn."""
@@ -475,18 +477,20 @@ class TaskRouter:
     async def _list(self, method: str, request: Any) -> tuple[list[Any], list[int]]:
         """Like `_gather`, but call only the owner of the request's user, if it names one."""
         if not request.user:
-            return await self._gather(method, request, GATHER_TIMEOUT_S)
+            rows = min(request.limit, model.LIST_TASKS_MAX)
+            return await self._gather(method, request, GATHER_TIMEOUT_S, work_s=rows * LIST_S_PER_ROW)
         check_key(request.user, "user")
         return [await self.call_at(key_hash(request.user), method, copy(request))], []
 
     async def _gather(
-        self, method: str, request: Any, timeout_s: float, *, is_cumulative: bool = False
+        self, method: str, request: Any, timeout_s: float, *, is_cumulative: bool = False, work_s: float = 0
     ) -> tuple[list[Any], list[int]]:
         """Call the primaries until every shard is covered or time runs out. Return the responses and missing shard ids.
 
-        A worker's later response replaces its earlier one, unless the call `is_cumulative`.
+        A worker's later response replaces its earlier one, unless the call `is_cumulative`. A worker that is
+        reached gets `work_s` longer to answer, but one that is down is not tried for longer.
         """
-        deadline, responses = self.calls.clock(timeout_s), dict[object, Any]()
+        deadline, responses = self.calls.clock(timeout_s + work_s), dict[object, Any]()
         request = self._address(copy(request))
 
         async def ask(address: str) -> None:
@@ -504,7 +508,7 @@ class TaskRouter:
         while True:
             await asyncio.gather(*map(ask, {each.address for each in missing} - {""}))
             missing = _uncovered(table, [each for response in responses.values() for each in response.ranges])
-            if not missing or deadline.left_s() < 2 * RECONNECT_S:
+            if not missing or deadline.left_s() < work_s + 2 * RECONNECT_S:
                 return list(responses.values()), [each.shard_id for each in missing]
             await asyncio.sleep(RECONNECT_S)
             table = await self.calls.refresh_or_keep(deadline, table)

@@ -175,7 +175,7 @@ class Trial:
             case requests.Append() | requests.DropSignals() | requests.ForgetReads() | requests.SettleTokens():
                 return None
             case requests.ReserveTokens(record=None):  # ctx.quota.reserve, around steps that may be recorded.
-                return "rehearsal", 0, ""
+                return requests.ReserveOutcome("rehearsal")
             case requests.Submit(child) if child.idempotency_key in stored.child_ids:
                 return stored.child_ids[child.idempotency_key]
             case requests.TakePending():

@@ -37,8 +37,8 @@ def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
     It replays the journals of a sample of them. No step or model call runs, and nothing is written. The output has task
     ids and names from your code, and no user's values.
 
-    Exits with status 5 if a task would pause, and 1 if the app cannot be imported. Tasks that could not be checked, or
-    are paused already, do not change the status.
+    Exits with status 5 if a task would pause, and 1 if the app cannot be imported or no task can be listed.
+    Tasks that could not be checked, or are paused already, do not change the status.
 
     \b
     Examples:

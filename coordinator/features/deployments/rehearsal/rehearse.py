@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import tempfile
+import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +17,7 @@ import msgspec
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
 from coordinator.common.console.session import Session
-from coordinator.common.model.errors import ConfigError, TaskNotFound
+from coordinator.common.model.errors import ConfigError, DefiniteError, TaskNotFound
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
 from coordinator.features.deployments.rehearsal import sample
@@ -32,7 +33,8 @@ DURATION_S_PER_TASK = 0.075
 DURATION_S_MIN = 15
 """With the listing and the import, the default sample then leaves a reload well within 30 s."""
 IMPORT_S_MAX = 120
-LIST_PAGES_MAX = 3
+LIST_S_MAX = 5
+"""No further page of tasks is requested after this long."""
 CALLS_IN_FLIGHT_MAX = 32
 ERROR_CHARS_MAX = 2_000
 
@@ -92,15 +94,19 @@ class _Tasks:
         tasks: dict[str, TaskInfo] = {}
         silent_shards: set[int] = set()
         warnings = []
-        for _ in range(LIST_PAGES_MAX):
+        ends_s = time.monotonic() + LIST_S_MAX
+        while True:
             page = await self._router.list_tasks(request)
             tasks.update((task.id, task) for task in page.tasks)
             silent_shards.update(page.silent_shards)
             if not page.is_truncated or not page.tasks:
                 break
+            if time.monotonic() > ends_s:
+                warnings.append(f"the sample is from the newest {len(tasks):,} unfinished tasks, and there are more")
+                break
             request.until_unix_ms = page.tasks[-1].submitted_unix_ms
-        else:
-            warnings.append(f"the sample is from the newest {len(tasks):,} unfinished tasks, and there are more")
+        if silent_shards and not tasks:
+            raise DefiniteError(f"cannot list the tasks of {len(silent_shards)} shards; see `clusterctl status`")
         if silent_shards:
             warnings.append(f"{len(silent_shards)} shards did not answer, so their tasks were not tried")
         return [task for task in tasks.values() if task.attempts], warnings

@@ -104,7 +104,7 @@ def report_text(report: Report) -> str:
     """Format a report as a line of totals, and a paragraph for each group."""
     warnings = [f"warning: {each}" for each in report.warnings]
     if not report.under_way:
-        return join_lines("no task is under way, so there is nothing to rehearse", *warnings)
+        return join_lines("found no task under way, so there is nothing to rehearse", *warnings)
     totals = [f"{report.would_continue:,} would continue"]
     if report.would_resume:
         totals[0] += f" ({report.would_resume:,} of them paused now)"

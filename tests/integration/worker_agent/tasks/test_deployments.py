@@ -90,6 +90,9 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     assert client.tasks.submit("ask", user="bob").result(WAIT_S) == "sent"
     wait_until(lambda: any("paused" in each and "STEP" in each for each in client.status().problems), "it is a problem")
     wait_until(lambda: "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}"), "it is shown")
+    difference = task.get().difference
+    assert (difference.step, difference.location) == ("STEP", "turns.py:13")
+    assert f"difference {difference.id} pauses 1 of these, such as {task.id}" in clusterctl(cluster, "tasks list")
     assert clusterctl(cluster, "queues replay --all --paused") == "redrove 1 task\n"
     assert clusterctl(cluster, f"queues replay {task.id}") == "redrove 1 task\n"
     wait_until(lambda: task.get().state == "running", "it is tried again")

@@ -79,6 +79,7 @@ async def files(ctx: Context) -> None:
 @app.task(timeout_s=9_999)
 async def busy(ctx: Context) -> None:
     await ctx.step("begin", charge, "busy", 1)
+    await (await ctx.quota.reserve(10)).settle(10)
     await ctx.step("hold", asyncio.sleep, 9_999)
 """
 STARTED = 9
@@ -140,10 +141,11 @@ def rehearse(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reh
 
 
 def test_compatible_code_continues_every_task_without_effects(site: Site, rehearse: Rehearse) -> None:
-    """A step's body may change, a read may be added, and so may a step behind `ctx.patched` or after the wait."""
+    """A step's body or a system prompt may change. A read may be added, and so may a step behind `ctx.patched`."""
     new = APP.replace('return f"charged {card}"', "raise SystemExit")
     added = '    await ctx.state.get("new")\n    if await ctx.patched("tax"):\n        await ctx.step("tax", int)\n'
     new = new.replace(CHARGE, added + CHARGE)
+    new = new.replace("chat(messages,", "chat([{'role': 'system', 'content': 'Be brief.'}, *messages],")
     requests_before = len(site.model.requests)
     report = rehearse(new)
     assert (report["tried"], report["would_continue"]) == (STARTED, STARTED), report
