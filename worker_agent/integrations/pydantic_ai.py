@@ -57,7 +57,7 @@ with requires_extra("pydantic-ai", "the Pydantic AI integration"):
     from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
     from pydantic_ai.models import Model, ModelRequestContext
     from pydantic_ai.models.wrapper import WrapperModel
-    from pydantic_ai.toolsets import AbstractToolset, ExternalToolset, FunctionToolset
+    from pydantic_ai.toolsets import AbstractToolset, ExternalToolset
 
 Deps = TypeVar("Deps")
 T = TypeVar("T")
@@ -100,6 +100,8 @@ class Durability(durable.BaseDurabilityCapability[Deps]):
 
         durability = Durability(event_stream_handler=emit_text)
         agent = Agent("openai:gpt-6.1-terra", name="assistant", capabilities=[durability])
+
+    A tool's changes to `deps` are recorded with its step. Keep them in public fields that their class annotates.
 
     Args:
         approve: Decides on each tool call that needs an approval. With None, the run returns them as usual.
@@ -743,8 +745,8 @@ def _stable_digest(value: object) -> str:
 
 
 def _refuse_custom_toolset(toolset: AbstractToolset[Any]) -> None:
-    modules = (kind.__module__ for kind in type(toolset).__mro__ if kind is not AbstractToolset)
-    if not isinstance(toolset, FunctionToolset) and not any(each.startswith("pydantic_ai") for each in modules):
+    packages = {kind.__module__.partition(".")[0] for kind in type(toolset).__mro__ if kind is not AbstractToolset}
+    if "pydantic_ai" not in packages:
         raise UserError(
             f"the tools of {type(toolset).__name__} cannot be steps, so a replay would call them again; "
             "pass it as DynamicToolset(lambda _: toolset, id=...)"

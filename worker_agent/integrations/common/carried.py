@@ -28,7 +28,8 @@ class CarriedObject:
     def changes(self) -> Json:
         """Return the state that this turn has changed so far."""
         shared = self._shared
-        self._changed_slots.update(snapshot.changed_slots(self._before, snapshot.snapshot(shared)))
+        after = snapshot.snapshot(shared, like=self._before)
+        self._changed_slots.update(snapshot.changed_slots(self._before, after))
         kept = {slot: in_place for slot, in_place in self._changed_slots.items() if snapshot.is_data(shared, slot)}
         changes, _ = snapshot.describe(shared, kept)
         return {self._prefix + json.dumps(snapshot.slot_of(change)): change for change in changes}

@@ -1,7 +1,15 @@
 """Record and repeat changes to the object that an application hands to its tools. Pure.
 
-A snapshot covers containers and the application's own objects. A library's object, such as an HTTP client, counts
-only by its identity: its inner state changes all the time, and is not part of the agent's.
+A snapshot covers containers and the fields of objects. Which fields depends on the object alone, and never on where its
+class comes from:
+
+| The object                            | Its recorded attributes                                         |
+| The root                              | All. If it is a plain object that holds a resource, public ones |
+| Another that holds nothing but data   | Those that are public, or that its class declares               |
+| Another that holds a resource         | Those that are public, and that its class declares              |
+
+A *resource* is anything but data, such as a socket or a function. So the inner state of a client or a semaphore is
+left out. It changes all the time, other tasks share it, and it is not part of the agent's.
 
 A *slot* is a path of attributes and string keys. A *change* is `[slot, is_in_place, JSON text or None if removed]`. It
 holds the whole new value, so that repeating it, or one that overlaps it, does no harm. A container that was changed in
@@ -12,16 +20,19 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-import site
 import sys
-import sysconfig
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import cached_property, lru_cache, reduce
 from itertools import takewhile
+from pathlib import PurePath
 from types import MemberDescriptorType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
 
 import pydantic
 
@@ -29,16 +40,20 @@ Slot = tuple[str, ...]
 Change = list[Any]
 Snapshot = dict[tuple[Any, ...], object]
 
-_LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
-_SKIPPED = ("__dict__", "__pydantic_fields_set__")
-_OWN_MODULES = ("worker_agent.sdk.", "worker_agent.runtime.", "worker_agent.integrations.", "coordinator.")
+_ATOMS = (NoneType, str, bytes, bytearray, int, float, Decimal, date, time, timedelta, UUID, Enum, PurePath)
+_SKIPPED = ("__dict__", "__weakref__", "__pydantic_fields_set__")
 _MISSING = object()
+_IS_DATA = object()
+"""Ends the path at which a snapshot says whether an object holds nothing but data."""
 
 
-def snapshot(root: object) -> Snapshot:
-    """Return each part of an object by its path. The only part of a set or a buffer is a copy of it."""
-    # The application may be installed like a library.
-    package = _package(type(root)) if _is_record(root) else ""
+def snapshot(root: object, like: Snapshot | None = None) -> Snapshot:
+    """Return each part of an object by its path. The only part of a set or a buffer is a copy of it.
+
+    Args:
+        like: The earlier snapshot that this one is to be compared with. Both then cover the same fields of an object,
+            even if it has opened or closed a connection in between.
+    """
     parts: Snapshot = {}
     seen: set[int] = set()
     found: list[tuple[tuple[Any, ...], Any]] = [((), root)]
@@ -53,9 +68,71 @@ def snapshot(root: object) -> Snapshot:
             found += [((*path, key), each) for key, each in list(value.items())]
         elif isinstance(value, list | tuple | deque):
             found += [((*path, index), each) for index, each in enumerate(list(value))]
-        elif is_app_class(type(value), package):  # type: ignore[arg-type]
-            found += [((*path, name), each) for name, each in _attributes(value).items()]
+        elif not isinstance(value, _ATOMS) and _has_fields(value):
+            if like and like.get(path) is value and (*path, _IS_DATA) in like:
+                is_only_data = bool(like[*path, _IS_DATA])
+            else:
+                is_only_data = _holds_only_data(value)
+            parts[*path, _IS_DATA] = is_only_data
+            fields = _recorded_fields(value, is_root=not path, is_only_data=is_only_data)
+            found += [((*path, name), each) for name, each in fields.items()]
     return parts
+
+
+def _has_fields(value: object) -> bool:
+    """Return whether an object's state is in its attributes, unlike that of a function, a socket or an array."""
+    if isinstance(value, SimpleNamespace) or _is_record(value):
+        return True
+    kind: Any = type(value)
+    has_attributes = hasattr(kind, "__slots__") or bool(kind.__dictoffset__)
+    return has_attributes and kind.__new__ is object.__new__
+
+
+def _holds_only_data(root: object) -> bool:
+    seen: set[int] = set()
+    found = [root]
+    for value in found:  # The list grows on the way.
+        if isinstance(value, _ATOMS) or id(value) in seen:
+            continue
+        seen.add(id(value))
+        if isinstance(value, dict):
+            found += list(value.values())
+        elif isinstance(value, list | tuple | deque | set | frozenset):
+            found += list(value)
+        elif _has_fields(value):
+            found += _attributes(value).values()
+        else:
+            return False
+    return True
+
+
+def _recorded_fields(value: object, *, is_root: bool, is_only_data: bool) -> dict[str, Any]:
+    """Apply the table at the top of this module."""
+    attributes = _attributes(value)
+    kind: Any = type(value)
+    public = {name for name in attributes if not name.startswith("_")}
+    declared = public if isinstance(value, SimpleNamespace) else _declared_names(kind)
+    if is_root:
+        recorded = set(attributes) if is_only_data or _is_record(value) else public
+    elif is_only_data:
+        recorded = public | declared
+    else:
+        recorded = public & declared
+    return {name: each for name, each in attributes.items() if name in recorded}
+
+
+@lru_cache(1024)
+def _declared_names(kind: type) -> frozenset[str]:
+    """Return the names that a class or its bases annotate, as dataclasses and pydantic models do for every field."""
+    return frozenset(name for base in kind.__mro__ for name in _annotations(base))
+
+
+def _annotations(kind: type) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):  # It evaluates them now, and they may name what only a type checker imports.
+        import annotationlib
+
+        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+    return inspect.get_annotations(kind)
 
 
 def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
@@ -134,8 +211,7 @@ def is_data(root: object, slot: Slot) -> bool:
 
 def unfillable_slot(root: object) -> Slot | None:
     """Return an attribute that is an empty container for values without a JSON form. Only a tool would fill it."""
-    is_own = _is_record(root) or is_app_class(type(root), "")  # type: ignore[arg-type]
-    if not is_own:
+    if not _has_fields(root):
         return None
     for name, value in _attributes(root).items():
         if isinstance(value, list | dict | set) and not value and not name.startswith("_"):
@@ -148,28 +224,13 @@ def unfillable_slot(root: object) -> Slot | None:
     return None
 
 
-@lru_cache(1024)
-def is_app_class(kind: type, package: str) -> bool:
-    """Return whether a class is in the app's top-level package, or else is not part of an installed library."""
-    if kind is SimpleNamespace or _package(kind) == package:
-        return True
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    if file is None:
-        return kind.__module__ == "__main__"
-    return not file.startswith(_LIBRARY_DIRECTORIES) and not kind.__module__.startswith(_OWN_MODULES)
-
-
 def _is_same(first: object, second: object) -> bool:
     is_plain = type(first) is type(second) and isinstance(first, str | bytes | int | float | frozenset)
     return first is second or (is_plain and first == second)
 
 
 def _is_record(value: object) -> bool:
-    return dataclasses.is_dataclass(value) or isinstance(value, pydantic.BaseModel)
-
-
-def _package(kind: type) -> str:
-    return kind.__module__.partition(".")[0]
+    return dataclasses.is_dataclass(type(value)) or isinstance(value, pydantic.BaseModel)
 
 
 def _value_at(root: object, slot: Sequence[str]) -> Any:
@@ -212,7 +273,7 @@ def _field_hint(kind: Any, name: str) -> Any:
     if name in getattr(kind, "__pydantic_fields__", ()):
         return kind.__pydantic_fields__[name].rebuild_annotation()
     for base in getattr(kind, "__mro__", ()):
-        hints = inspect.get_annotations(base)
+        hints = _annotations(base)
         if name in hints:
             # The other fields are left alone, because they may name types that only a type checker imports.
             holder = SimpleNamespace(__annotations__={name: hints[name]})

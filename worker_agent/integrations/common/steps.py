@@ -152,7 +152,7 @@ async def run_tool(
         before = before or snapshot.snapshot(shared.value)  # A retry of the step also records its first try's changes.
         with setting(step_hint, hint):
             result = await body()
-        slots = snapshot.changed_slots(before, snapshot.snapshot(shared.value))
+        slots = snapshot.changed_slots(before, snapshot.snapshot(shared.value, like=before))
         changes, refused = snapshot.describe(shared.value, slots)
         group.finished += 1
         number = group.finished

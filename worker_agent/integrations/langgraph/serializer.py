@@ -6,10 +6,14 @@ strict mode it builds only listed classes, and returns the fields of any other a
 
 from __future__ import annotations
 
+import site
 import sys
+import sysconfig
 from collections.abc import Iterable
 from dataclasses import is_dataclass
 from enum import Enum
+from functools import cache
+from importlib.metadata import packages_distributions
 from typing import Any
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
@@ -18,7 +22,6 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer, _create_msgp
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
-from worker_agent.integrations.common.snapshot import is_app_class
 from worker_agent.runtime.metering.attribution import current_owner
 
 _DATA_MODULES = (
@@ -26,6 +29,8 @@ _DATA_MODULES = (
     *(f"{name}.types." for name in ("anthropic", "langgraph", "openai", "pydantic")),
 )
 """Their classes only hold data. The constructors of other libraries' models may download and run code."""
+_LIBRARY_DIRECTORIES = (sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages())
+_OWN_MODULES = ("worker_agent.sdk.", "worker_agent.runtime.", "worker_agent.integrations.", "coordinator.")
 
 
 class StrictSerializer(JsonPlusSerializer):
@@ -86,12 +91,28 @@ class _Allowlist:
             if name not in vars(module):  # A local or deleted class. LangGraph warns, and returns its fields.
                 return False
             kind = vars(module)[name]
-            if _is_data_class(kind) and (
-                f"{kind.__module__}.".startswith(_DATA_MODULES) or is_app_class(kind, current_owner.get().package)
-            ):
+            if _is_data_class(kind) and (f"{kind.__module__}.".startswith(_DATA_MODULES) or _is_app_class(kind)):
                 return True
         self.refused = f"{module_name}.{name}"
         return False
+
+
+def _is_app_class(kind: type) -> bool:
+    """Return whether a class comes with the handler, be that installed or not. Only a library's are distrusted."""
+    package = kind.__module__.partition(".")[0]
+    app_package = current_owner.get().package
+    if package in (app_package, "__main__"):
+        return True
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    if file is None or kind.__module__.startswith(_OWN_MODULES):
+        return False
+    return not file.startswith(_LIBRARY_DIRECTORIES) or _are_installed_together(package, app_package)
+
+
+@cache
+def _are_installed_together(package: str, other: str) -> bool:
+    distributions = packages_distributions()
+    return not set(distributions.get(package, ())).isdisjoint(distributions.get(other, ()))
 
 
 def _is_data_class(kind: object) -> bool:

@@ -133,7 +133,7 @@ class _StepModel(Model):
         has_run = False
         if self._is_main and current.seen:
             before = current.seen
-            current.seen = snapshot.snapshot(current.context)
+            current.seen = snapshot.snapshot(current.context, like=before)
             changes, _ = snapshot.describe(current.context, snapshot.changed_slots(before, current.seen))
         if self._is_main and current.turn and len(current.added) > len(current.turn.messages):
             await current.turn.save(current.added)

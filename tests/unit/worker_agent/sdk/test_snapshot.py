@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import importlib
 import json
 import queue
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from pydantic import BaseModel
 
@@ -43,10 +48,13 @@ class Deps:
         return object()
 
 
-def record(change: Callable[[Any], object]) -> tuple[Deps, list[Any], list[tuple[str, ...]]]:
-    before = snapshot(deps := Deps())
+def record(
+    change: Callable[[Any], object], create: Callable[[], Any] = Deps
+) -> tuple[Any, list[Any], list[tuple[str, ...]]]:
+    deps = create()
+    before = snapshot(deps)
     change(deps)
-    changes, refused = describe(deps, changed_slots(before, snapshot(deps)))
+    changes, refused = describe(deps, changed_slots(before, snapshot(deps, like=before)))
     return deps, json.loads(json.dumps(changes)), refused
 
 
@@ -89,3 +97,96 @@ def test_a_change_is_repeated(change: Callable[[Any], object]) -> None:
 def test_what_json_cannot_restore_is_refused(change: Callable[[Any], object], refused: list[Any]) -> None:
     """The use of a client, or opening one privately, is no change."""
     assert record(change)[1:] == ([], refused)
+
+
+SHOP = """
+import queue
+
+class Cart:
+    _items: list[str]
+
+    def __init__(self):
+        self.total = 0
+        self._items = []
+
+class Crm:
+    notes: list[str]
+
+    def __init__(self):
+        self.notes = []
+        self.requests = 0
+        self.connections = queue.Queue()
+
+class Deps:
+    def __init__(self):
+        self.items = []
+        self.cart = Cart()
+        self.crm = Crm()
+"""
+
+
+@pytest.mark.parametrize("directory", ["src", "site-packages"])
+def test_the_directory_of_a_class_does_not_matter(
+    directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of an object that holds a resource, only the declared fields are recorded."""
+    (tmp_path / directory).mkdir()
+    (tmp_path / directory / "shop.py").write_text(SHOP)
+    monkeypatch.syspath_prepend(tmp_path / directory)
+    monkeypatch.delitem(sys.modules, "shop", raising=False)
+    shop = importlib.import_module("shop")
+
+    def buy(deps: Any) -> None:
+        deps.items.append("book")
+        deps.cart._items.append("pen")
+        deps.cart.total += 2
+        deps.crm.notes.append("called")
+        deps.crm.requests += 1
+        deps.crm.connections.put(1)
+
+    _, changes, refused = record(buy, shop.Deps)
+    replayed = shop.Deps()
+    for each in changes:
+        apply(replayed, each)
+    assert (replayed.items, replayed.cart._items, replayed.crm.notes) == (["book"], ["pen"], ["called"])
+    assert replayed.cart.total == 2
+    assert (replayed.crm.requests, replayed.crm.connections.empty(), refused) == (0, True, [])
+    del sys.modules["shop"]
+
+
+@pytest.mark.parametrize("is_root", [False, True])
+def test_using_a_librarys_client_is_no_change(is_root: bool) -> None:
+    def connect() -> httpx.Client:
+        return httpx.Client(transport=httpx.MockTransport(lambda _: httpx.Response(200, headers={"set-cookie": "a=b"})))
+
+    def use(deps: Any) -> None:
+        client = deps if is_root else deps["http"]
+        client.get("http://crm.example")
+
+    assert record(use, connect if is_root else lambda: {"http": connect()})[1:] == ([], [])
+
+
+def test_a_semaphore_is_not_recorded() -> None:
+    """Other tasks share it, so a replay must not restore its count."""
+    assert record(lambda deps: deps["limit"].release(), lambda: {"limit": asyncio.Semaphore(1)})[1:] == ([], [])
+
+
+class LazyClient:
+    def __init__(self) -> None:
+        self.address = ("crm.example", 443)
+        self._connection: object = None
+
+
+def test_a_client_may_connect_and_disconnect_during_a_tool() -> None:
+    """It holds only data at one end of the call, and a resource at the other."""
+
+    def connected() -> dict[str, LazyClient]:
+        deps = {"crm": LazyClient()}
+        connect(deps)
+        return deps
+
+    def connect(deps: Any) -> None:
+        deps["crm"]._connection = queue.Queue()
+
+    assert record(connect, lambda: {"crm": LazyClient()})[1:] == ([], [])
+    assert record(lambda deps: setattr(deps["crm"], "_connection", None), connected)[1:] == ([], [])
