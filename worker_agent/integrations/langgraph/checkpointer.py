@@ -38,7 +38,7 @@ from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.run import current_run, graph_owner
 from worker_agent.integrations.langgraph.serializer import StrictSerializer
 from worker_agent.integrations.langgraph.storage import LOGS, Change, Stored, change, current_adapter, recall
-from worker_agent.integrations.langgraph.thread import CHECKPOINT, METADATA, VALUE, Row, ThreadIndex, WriteInfo
+from worker_agent.integrations.langgraph.thread import CHECKPOINT, EDGES, METADATA, VALUE, Row, ThreadIndex, WriteInfo
 from worker_agent.integrations.langgraph.turns import without_superseded
 from worker_agent.sdk.adapter import block_on
 
@@ -118,6 +118,11 @@ class Checkpointer(BaseCheckpointSaver[int]):
                 refs[name] = self._dump(thread, value)
         refs[CHECKPOINT] = self._dump(thread, {**checkpoint, "channel_values": {}})
         refs[METADATA] = self._dump(thread, get_checkpoint_metadata(config, metadata))
+        run = current_run.get()
+        if run and namespace in run.edges:
+            refs[EDGES] = self._dump(thread, run.edges[namespace])
+        elif parent and EDGES in parent.refs:  # `update_state` runs no graph.
+            refs[EDGES] = parent.refs[EDGES]
         row = Row("checkpoint", namespace, id=checkpoint["id"], info=[parent_id], refs=refs)
         await _write(thread_id, thread, [row, *transcripts], finished=graph_owner(namespace))
         return config_of(thread_id, namespace, row.id)
@@ -227,7 +232,7 @@ class Checkpointer(BaseCheckpointSaver[int]):
         return self.serde.loads_typed(thread.pieces.get(ref))
 
     def _tuple(self, thread_id: str, thread: ThreadIndex, row: Row) -> CheckpointTuple:
-        values = {name: self._load(thread, ref) for name, ref in row.refs.items()}
+        values = {name: self._load(thread, ref) for name, ref in row.refs.items() if name != EDGES}
         checkpoint = values.pop(CHECKPOINT)
         metadata = values.pop(METADATA)
         writes = [

@@ -62,6 +62,10 @@ def durable(graph: Graph, *, waits: bool = True, senders: Senders = "user", stre
     Its threads are kept in the state of the task's user, and `thread_id` is optional. A retry of the task continues
     from the last finished node or tool call. An `InMemoryStore`, or none, is replaced with the user's `Store`.
 
+    A waiting task continues on the graph that is deployed then. It is paused if its next node is gone, or has changed
+    places with another. That order is known only from edges that name their targets, so give each conditional edge a
+    path map or a `Literal` return type, and each node that returns `Command(goto=)` its `destinations`.
+
     Args:
         graph: A compiled `StateGraph`, a prebuilt agent or an `@entrypoint`. Its checkpointer is replaced.
         waits: At an `interrupt()`, emit `{"interrupt": VALUE, "signal": NAME}`, wait for that signal, and resume with

@@ -31,6 +31,7 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import Suspended
 from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.common.window import ThreadWindow
+from worker_agent.integrations.langgraph.edges import Edges
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
@@ -106,6 +107,8 @@ class GraphRun:
         """The running nodes, each with the id of its checkpoint."""
         self.task_ids: dict[tuple[str, str], str] = {}
         """The recorded LangGraph tasks of the resumed checkpoints, by checkpoint and path."""
+        self.edges: dict[str, Edges] = {}
+        """Those of the graph and its subgraphs, by namespace."""
         self.noted = defaultdict[str, asyncio.Event](asyncio.Event)
         """By owner, an event that is set once its end is recorded."""
         self._work: dict[str, _Work] = {}

@@ -15,6 +15,7 @@ from worker_agent.integrations.langgraph.pieces import Pieces, Ref
 
 CHECKPOINT = "__checkpoint__"
 METADATA = "__metadata__"
+EDGES = "__edges__"
 VALUE = "__value__"
 """Names in `Row.refs`. The other names in a checkpoint's row are its channels."""
 

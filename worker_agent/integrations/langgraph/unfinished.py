@@ -1,8 +1,8 @@
 """Prepare a graph that starts from a checkpoint with unfinished nodes.
 
-If it resumes, it must still have those nodes: LangGraph would skip a missing one and report success. If it gets new
-input, LangGraph would discard what the finished nodes have written, and leave tool calls without results, for which
-providers refuse every later request.
+If it resumes, it must still have those nodes, and in their places: LangGraph would skip a missing one and report
+success. If it gets new input, LangGraph would discard what the finished nodes have written, and leave tool calls
+without results, for which providers refuse every later request.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ from worker_agent.errors import NonDeterministic
 from worker_agent.integrations.common.history import shorten_prompt
 from worker_agent.integrations.langgraph.checkpointer import address_of, config_of
 from worker_agent.integrations.langgraph.conversation import arrange
+from worker_agent.integrations.langgraph.edges import edges_of, find_swapped
 from worker_agent.integrations.langgraph.run import GraphRun
-from worker_agent.integrations.langgraph.thread import VALUE, Row
+from worker_agent.integrations.langgraph.thread import EDGES, VALUE, Row
 from worker_agent.integrations.langgraph.tools import call_key
 
 NOT_RUN = "This tool call was not carried out: its turn stopped to wait for an approval or answer, and was abandoned."
 UNKNOWN = "Outcome unknown: this tool call was cut off, and may or may not have taken effect."
 _BRANCH = "branch:to:"
-_EDGES = (_BRANCH, "join:", TASKS)
+_EDGE_CHANNELS = (_BRANCH, "join:", TASKS)
 
 Write = tuple[str, Any]
 
@@ -51,6 +52,7 @@ async def prepare(run: GraphRun, loop: Any) -> None:
     _, namespace = address_of(loop.checkpoint_config)
     wanted = settings.get("checkpoint_id")
     row = run.thread.checkpoints.get((namespace, wanted)) if wanted else run.thread.latest.get(namespace)
+    run.edges[namespace] = edges_of(loop.nodes)
     if not loop.checkpointer or settings.get(CONFIG_KEY_REPLAY_STATE):
         return
     if settings.get(CONFIG_KEY_RESUMING, loop.input is None or isinstance(loop.input, Command)):
@@ -98,8 +100,25 @@ def _check(run: GraphRun, nodes: Mapping[str, Any], channels: Mapping[str, Any],
             missing.append(rest.partition(",")[0])
     if missing:
         refuse(run, f"continues at {missing[0].removeprefix(_BRANCH)!r}, but the graph no longer has this node or edge")
+    _check_order(run, nodes, row)
     for graph, inner in _subgraphs(run, nodes, row):
         _check(run, graph.nodes, graph.channels, inner)
+
+
+def _check_order(run: GraphRun, nodes: Mapping[str, Any], row: Row) -> None:
+    """Refuse to resume at a node that has changed places with another one; see edges.py."""
+    if EDGES not in row.refs:  # The app has written the checkpoint itself.
+        return
+    old = run.load(row.refs[EDGES])
+    new = edges_of(nodes)
+    if old == new:
+        return
+    targets = set(_targets(run, row))
+    for name, node in nodes.items():
+        is_next = name in targets or not targets.isdisjoint(node.triggers)
+        other = find_swapped(name, old=old, new=new) if is_next and name in old else None
+        if other:
+            refuse(run, f"continues at {name!r}, which is now swapped with {other!r}, so that would run twice or never")
 
 
 def _targets(run: GraphRun, row: Row) -> Iterator[str]:
@@ -109,7 +128,7 @@ def _targets(run: GraphRun, row: Row) -> Iterator[str]:
         if name == TASKS:
             sends = run.load(ref)
             yield from (each.node for each in ([sends] if isinstance(sends, Send) else sends))
-        elif name.startswith(_EDGES) and name != _BRANCH + END and run.load(ref) not in (set(), [set(), False]):
+        elif name.startswith(_EDGE_CHANNELS) and name != _BRANCH + END and run.load(ref) not in (set(), [set(), False]):
             yield name
 
 
@@ -149,7 +168,7 @@ def _complete(
 
     def apply(writes: list[Write]) -> None:
         for key, value in writes:
-            if key in channels and not key.startswith(_EDGES):
+            if key in channels and not key.startswith(_EDGE_CHANNELS):
                 with suppress(Exception):  # It may be why the turn failed, and must not fail every later one.
                     channels[key].update([value])
                     changed.add(key)

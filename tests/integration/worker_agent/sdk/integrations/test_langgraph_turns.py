@@ -288,6 +288,53 @@ async def test_a_renamed_node_pauses_a_waiting_task_until_the_rollback(shape: st
         assert sorted(sent) == ["mail", "other"][: 1 + (shape == "subgraph")]
 
 
+def checkout(shape: str, names: str, done: list[str]) -> Any:
+    """Return a graph that runs nodes in a row. The node "ask" waits for an answer."""
+
+    def node(name: str) -> Callable[..., Any]:
+        def run(_: Log) -> None:
+            if name == "ask":
+                interrupt("go?")
+            done.append(name)
+
+        return run
+
+    first, *_, last = names.split()
+    builder = StateGraph(Log).add_sequence([(name, node(name)) for name in names.split()]).add_edge(START, first)
+    if shape == "loop":
+        builder.add_conditional_edges(last, lambda _: "__end__", [first, "__end__"])
+    return build(builder.compile()) if shape == "subgraph" else builder.compile()
+
+
+@pytest.mark.parametrize("shape", ["row", "loop", "subgraph"])
+@pytest.mark.parametrize(("old", "new"), [("ask charge", "charge ask"), ("charge log ask", "ask log charge")])
+async def test_swapped_nodes_pause_a_waiting_task_until_the_rollback(shape: str, old: str, new: str) -> None:
+    """Otherwise the charge would be skipped, or made twice."""
+    done: list[str] = []
+    deployed = Deployed(checkout(shape, old, done))
+    async with serve(deployed) as tester:
+        await tester.start("turn", user="ann", task_id="1")
+        deployed.graph = checkout(shape, new, done)
+        await answer_all(tester, "1", lambda _: True)
+        with pytest.raises(TaskFailed, match=r"NonDeterministic: .*continues at 'ask'.* swapped with 'charge'"):
+            await tester.result("1")
+        deployed.graph = checkout(shape, old, done)
+        await tester.run("turn", user="ann", task_id="1")
+        assert done == old.split()
+
+
+@pytest.mark.parametrize("shape", ["row", "loop"])
+async def test_nodes_may_be_swapped_on_one_side_of_a_waiting_task(shape: str) -> None:
+    done: list[str] = []
+    deployed = Deployed(checkout(shape, "a b ask c d", done))
+    async with serve(deployed) as tester:
+        await tester.start("turn", user="ann", task_id="1")
+        deployed.graph = checkout(shape, "b new a ask d c", done)
+        await answer_all(tester, "1", lambda _: True)
+        await tester.result("1")
+        assert done == ["a", "b", "ask", "d", "c"]
+
+
 async def test_after_a_crash_only_the_unfinished_node_must_keep_its_name() -> None:
     """Nodes before and after it may be renamed and added."""
     trap = Trap()
