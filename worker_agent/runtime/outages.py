@@ -1,13 +1,15 @@
 """Decide whether the error that ends an attempt is an outage, or another failure of a model provider.
 
 Only the error itself counts, with its causes and the members of a group. A provider's error that was merely being
-handled when another was raised does not. An HTTP error is a provider's if its request was a model call, or if a model
-library has raised it: a tool's 503 is not an outage, and its 404 does not fail the task at once.
+handled when another was raised does not.
+
+An error is a provider's only if it stems from a request that the meter takes for a model call. It shows that by
+carrying the request, or by quoting an error that the meter has read in this attempt. Who raised it does not matter: a
+tool's 503 is not an outage, and its 404 does not fail the task at once.
 """
 
 from __future__ import annotations
 
-import re
 from contextlib import suppress
 from typing import Any, TypeAlias
 
@@ -24,12 +26,12 @@ from worker_agent.runtime.llm.errors import (
     transport_error,
 )
 from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
+from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.failures import is_replayed, restarts_step
 
-_LIBRARIES = re.compile(r"(?:openai|anthropic|google\.genai|litellm|pydantic_ai|agents)(?:\.|$)")
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
-_FAILED_RESPONSE = re.compile(r"Responses stream .*\bcode='?(?:server_error|server_is_overloaded|rate_limit_exceeded)")
-"""The OpenAI Agents SDK keeps only the text of such an event."""
+_QUOTED = "_quoted_failure"
+"""The attribute in which an exception keeps the result of `_quoted_failure`."""
 _SECRET_CHARS_MIN = 17
 """A shorter value in the environment is not hidden, because it may well be an ordinary word."""
 
@@ -74,12 +76,22 @@ def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
             request = requests_adapter.Request(request)
         if _is_model_call(request):
             own = _translate(error, request)
-    if own or of_cause:
-        return own or of_cause
-    with suppress(Exception):
-        if any(_LIBRARIES.match(kind.__module__) for kind in type(error).__mro__):
-            return _translate(error, request)
-    return None
+    return own or of_cause or _quoted_failure(error)
+
+
+def _quoted_failure(error: BaseException) -> ModelError | None:
+    """Return the failure whose message an exception quotes. Of an error event, some clients keep only the text.
+
+    The exception keeps the answer, because it is classified again after its attempt has ended.
+    """
+    meter = current_owner.get().meter
+    if meter and meter.reported_errors:
+        with suppress(Exception):  # Its `__str__` may raise.
+            text = str(error)
+            for message, failure in list(meter.reported_errors.items()):
+                if message in text or repr(message) in text:
+                    vars(error)[_QUOTED] = failure
+    return vars(error).get(_QUOTED)
 
 
 def _of_group(members: list[Meaning]) -> Meaning:
@@ -100,14 +112,13 @@ def _is_model_call(request: Any) -> bool:
 
 def _translate(error: BaseException, request: Any) -> ModelError | None:
     """Return what the exception of a provider's client means."""
-    host = request.url.host if request else ""
+    host = request.url.host
     class_names = {kind.__name__ for kind in type(error).__mro__}
     if class_names & _TRANSPORT_CLASSES:
         return transport_error(host, error)
 
     keys = {key for key in environment_keys() if len(key) >= _SECRET_CHARS_MIN}
-    if request:
-        keys |= keys_of(request)
+    keys |= keys_of(request)
     response = _attribute(error, "response")
     body = _attribute(error, "body")
     status = _attribute(error, "status_code") or _attribute(response, "status_code") or _attribute(response, "status")
@@ -119,9 +130,7 @@ def _translate(error: BaseException, request: Any) -> ModelError | None:
         return status_error(host, status, headers=headers, body=text, keys=keys)
 
     is_event = bool(body) and "APIError" in class_names and "APIResponseValidationError" not in class_names
-    if is_event or _FAILED_RESPONSE.match(str(error)):
-        return event_error(host, body or error, keys)
-    return None
+    return event_error(host, body, keys) if is_event else None
 
 
 def _attribute(value: object, name: str) -> Any:

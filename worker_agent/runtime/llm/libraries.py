@@ -11,7 +11,8 @@ from worker_agent.runtime.llm import requests_adapter
 
 def library_of(value: object) -> Any:
     """Return httpx or httpx2, for one of its requests or responses."""
-    package = type(value).__module__.partition(".")[0]
+    library_class = type(value).__mro__[-2]  # The value's own class may be a subclass from another package.
+    package = library_class.__module__.partition(".")[0]
     return sys.modules[package]
 
 

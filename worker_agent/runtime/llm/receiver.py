@@ -29,6 +29,8 @@ class Receiver:
         """The decoded body so far."""
         self.on_content: Callable[[], object] = lambda: None
         """Called when a stream has sent more of the reply, and not merely kept the connection open."""
+        self.on_error: Callable[[str, ModelError], object] = lambda message, failure: None
+        """Gets the message of an error in the body, and its meaning, before the caller can see it."""
         self._framing = Framing()
         self._ending = Ending(self.reading)
         self._is_text = request.operation in _TEXT_OPERATIONS
@@ -88,6 +90,8 @@ class Receiver:
                 self.reading.read_event(event)
         if self.reading.pieces > pieces_before:
             self.on_content()
+        if self.reading.error_message:
+            self.on_error(self.reading.error_message, event_error(self.host, self.reading.error, self.account.keys))
 
     def hides_end(self) -> bool:
         """Return whether the end of a reply that is not whole has arrived. A client that saw it would act on it."""

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -230,3 +231,34 @@ async def test_a_program_gets_the_error_before_its_task(tasks: Tasks, provider: 
     provider.script += [failure(429, retry_after="7"), failure(429)]
     assert (await ending(tasks, partial(handler, 1))).delay_s == 7
     await tasks.call(partial(handler, 2))
+
+
+@pytest.mark.parametrize("status", [503, 404])
+@pytest.mark.parametrize("module", ["agents.crm", "litellm", "shop"])
+async def test_an_apps_own_error_is_no_providers(tasks: Tasks, provider: Provider, module: str, status: int) -> None:
+    """It does not matter what its package is called, or that a model call has failed before it."""
+    crm_error = type("CrmError", (Exception,), {"__module__": module, "status_code": status})
+
+    def look_up() -> None:
+        with suppress(openai.APIError):
+            with_openai(provider.url, stream=True)
+        raise crm_error(f"the CRM returned {status}")
+
+    provider.script.append(stream_of({"error": {"code": 503, "message": "The model is overloaded."}}))
+    assert await ending(tasks, look_up) is None
+
+
+async def test_an_error_that_quotes_the_provider_counts(tasks: Tasks, provider: Provider) -> None:
+    """The client has left out the request, so only the meter can tell where the message came from."""
+    message = 'The model isn\'t "ready".'
+
+    def complain() -> None:
+        raise RuntimeError(f"the stream failed: {message!r}")
+
+    def read_stream() -> None:
+        httpx.post(f"{provider.url}/chat/completions", json=CHAT | {"stream": True})
+        complain()
+
+    provider.script.append(stream_of({"error": {"message": message}}))
+    assert isinstance(await ending(tasks, read_stream), ModelOutage)
+    assert await ending(tasks, complain) is None
