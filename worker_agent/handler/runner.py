@@ -38,6 +38,7 @@ from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.failures import explain_replayed
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.matching import Inspector
+from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.requests import Changes, Invocation, Runtime
 from worker_agent.runtime.resources import Resources, SdkSettings
 from worker_agent.runtime.thread_context import carry_context
@@ -72,6 +73,7 @@ class Runner:
     ) -> None:
         meter_clients()
         carry_context()
+        track_timeouts()
         self._refuses_unattributed = settings.llm.refuse_unattributed
         self._app = app
         self._inspector = inspector

@@ -389,7 +389,7 @@ class Context(_TaskInfo):
 
         Raises:
             InvalidRequest: The time is negative, not finite, too far away, or has no time zone. Or the caller is
-                another asyncio task than the handler's own; use `select`.
+                another asyncio task than the handler's own, or is inside `asyncio.timeout`; use `select`.
         """
         if (seconds is None) == (until is None):
             raise InvalidRequest("ctx.sleep takes either seconds or until=; pass exactly one")
@@ -419,7 +419,8 @@ class Context(_TaskInfo):
     ) -> Any:
         """Return the value of the task's next signal with this name, or `default` after `timeout_s`.
 
-        The signal may have been sent before this call. Otherwise it waits like `sleep`.
+        The signal may have been sent before this call. Otherwise it waits like `sleep`. Limit it only with
+        `timeout_s`: a timer of asyncio or anyio is lost when the task leaves memory.
 
         Args:
             name: The signal's name.
@@ -433,7 +434,7 @@ class Context(_TaskInfo):
                 True keeps the wait open instead.
 
         Raises:
-            InvalidRequest: The name, the timeout or a sender is invalid.
+            InvalidRequest: The name, the timeout or a sender is invalid, or the call is inside `asyncio.timeout`.
 
         Examples:
             ```python
@@ -713,6 +714,9 @@ class Context(_TaskInfo):
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task's result without occupying a slot.
 
+        `asyncio.timeout` cannot limit this wait, because its timer is lost when the task leaves memory. Call
+        `select(tasks=[task_id], timeout_s=...)` first.
+
         Args:
             task_id: The task's id.
             task: The task's function, to get the result as its return type instead of plain JSON.
@@ -750,7 +754,8 @@ class Context(_TaskInfo):
     ) -> Returned:
         """Submit a child task and wait for its result, without occupying a slot.
 
-        Unless it is `detached`, the child expires at this task's deadline at the latest.
+        Unless it is `detached`, the child expires at this task's deadline at the latest. To give up sooner, use
+        `submit` and `select`, and not `asyncio.timeout`, whose timer is lost when the task leaves memory.
 
         Args:
             name: The task's function, or the name of a task or pipeline.

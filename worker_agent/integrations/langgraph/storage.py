@@ -23,9 +23,11 @@ from weakref import WeakKeyDictionary
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
 from worker_agent.errors import PermanentError
+from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.pieces import Pieces
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, unpack
 from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.replay.timeouts import open_timeouts
 from worker_agent.sdk.adapter import Adapter, LiveState
 from worker_agent.sdk.context import Context, current_context
 
@@ -254,7 +256,8 @@ async def change(name: str, thread_id: str, place: Any, make: Callable[[Stored],
         claim = _Claim(*await adapter.step(name, [thread_id, place], partial(write, ended_holder), role="tool"))
         if not claim.holder:
             break
-        with adapter.acting_for_handler():
+        # The app did not ask for this wait, so a timeout around the graph must not turn contention into an error.
+        with adapter.acting_for_handler(), setting(open_timeouts, None):
             has_ended = await adapter.ctx.select(tasks=[claim.holder], timeout_s=min(2**waits, POLL_S_MAX))
         ended_holder = claim.holder if has_ended else ""
     key = adapter.history_key(LOGS + thread_id)

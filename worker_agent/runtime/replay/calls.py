@@ -32,6 +32,7 @@ from worker_agent.runtime.replay.recorded_waits import RecordedWaits
 from worker_agent.runtime.replay.records import CallRecord
 from worker_agent.runtime.replay.scopes import CallScope, Scopes
 from worker_agent.runtime.replay.steps import Steps
+from worker_agent.runtime.replay.timeouts import open_timeouts
 from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import Work, current_work
@@ -67,6 +68,7 @@ class Replay:
         self._is_shared = invocation.is_shared
         self._admitted_items = 0
         current_work.set(None)  # In AppTester, a child's task starts with its parent's variables.
+        open_timeouts.set({})
 
         # Each part uses only those above it. `Order` alone calls back, through the two methods that it is given.
         journal = Journal()

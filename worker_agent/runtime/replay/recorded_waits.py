@@ -111,6 +111,8 @@ class RecordedWaits:
         self, start: CallRecord, until_ms: Callable[[int], int], approvals: Approvals | None
     ) -> _Period:
         await self._order.catch_up(f"calls {start.name}")
+        # Only a new wait is refused, so that a deployment does not fail the tasks that are waiting already.
+        self._scopes.refuse_in_timeout(start.name)
         now_ms = await self._requests.call(Now())
         start.started_ms = now_ms
         start.finished_ms = now_ms

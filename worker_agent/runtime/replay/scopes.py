@@ -23,6 +23,7 @@ from worker_agent.runtime.replay.files import StepFiles
 from worker_agent.runtime.replay.identity import current_paths, digest
 from worker_agent.runtime.replay.output import Output, Position
 from worker_agent.runtime.replay.records import HANDLER_PATH, PART
+from worker_agent.runtime.replay.timeouts import is_inside_timeout
 
 acts_for_handler = ContextVar("acts_for_handler", default=False)
 """Whether an adapter lets the current code wait and commit as if it ran in the handler's own asyncio task."""
@@ -197,5 +198,16 @@ class Scopes:
                 InvalidRequest(
                     f"{call_name} was called in another asyncio task or thread than the handler's own; to wait for the "
                     "first of several signals, tasks and a timeout, use ctx.select"
+                )
+            )
+
+    def refuse_in_timeout(self, call_name: str) -> None:
+        """Outside steps, fail the task if the current code is inside `asyncio.timeout`; see timeouts.py."""
+        if self.current() is self.root and is_inside_timeout(self._branches.root):
+            self._fatal.fail(
+                InvalidRequest(
+                    f"{call_name} was called inside asyncio.timeout or asyncio.wait_for, which a waiting task would "
+                    "lose; remove that, and pass timeout_s= to ctx.wait_for or ctx.select, or give the task a "
+                    "deadline_s"
                 )
             )

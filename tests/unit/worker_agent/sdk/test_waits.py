@@ -285,13 +285,50 @@ async def test_a_wait_in_a_step_or_for_children_commits_nothing() -> None:
     assert tester.state["ann"] == {"count": 1}
 
 
-async def test_a_timeout_of_asyncio_ends_a_wait_that_is_in_memory() -> None:
+@pytest.mark.parametrize("wait", ["wait_for", "select", "sleep"])
+async def test_a_wait_inside_a_timeout_of_asyncio_is_refused(wait: str) -> None:
+    """Each replay would start that timeout anew, and so accept an approval that is days late."""
+
+    async def work(ctx: Context) -> None:
+        with suppress(Exception):
+            async with asyncio.timeout(3600):
+                await getattr(ctx, wait)(DAY_S if wait == "sleep" else "approval")
+
+    with pytest.raises(InvalidRequest, match=rf"ctx.{wait}.* inside asyncio.timeout.*timeout_s="):
+        await make_tester(work).run("work")
+
+
+async def test_a_timeout_of_asyncio_that_does_not_enclose_a_wait_is_fine() -> None:
+    """It has ended, has no deadline, or belongs to another asyncio task or to the test."""
+
+    async def poll() -> None:
+        async with asyncio.timeout(3600):
+            await asyncio.Event().wait()
+
+    async def work(ctx: Context) -> str:
+        polling = asyncio.create_task(poll())
+        async with asyncio.timeout(3600):
+            await ctx.step("look", str)
+        async with asyncio.timeout(None):
+            await ctx.sleep(DAY_S)
+        polling.cancel()
+        return "woke"
+
+    async with asyncio.timeout(3600):
+        assert await make_tester(work).run("work") == "woke"
+
+
+async def test_a_timeout_of_asyncio_ends_a_wait_inside_a_step() -> None:
+    """Such a wait stays in memory."""
     timed_out = asyncio.Event()
 
     async def work(ctx: Context) -> Any:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0.02):
-                await ctx.wait_for("x")
+        async def ask() -> None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.02):
+                    await ctx.wait_for("x")
+
+        await ctx.step("ask", ask)
         timed_out.set()
         return await ctx.wait_for("x")
 

@@ -1,0 +1,47 @@
+"""Track the `asyncio.timeout` blocks that an attempt is in, so that a durable wait inside one can be refused.
+
+Such a timeout is lost when the task leaves memory, and starts anew in each replay. It would never end a long wait.
+asyncio cannot list a task's timeouts, so entering and leaving one are wrapped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from functools import cache, wraps
+from typing import Any
+
+open_timeouts: ContextVar[dict[asyncio.Timeout, object] | None] = ContextVar("open_timeouts", default=None)
+"""The open blocks of the current attempt, each with the asyncio task that is in it. None outside attempts."""
+
+
+@cache
+def track_timeouts() -> None:
+    """Wrap `asyncio.Timeout`, once. It behaves as before."""
+    enter = asyncio.Timeout.__aenter__
+    leave = asyncio.Timeout.__aexit__
+
+    @wraps(enter)
+    async def enter_tracked(self: asyncio.Timeout) -> asyncio.Timeout:
+        await enter(self)
+        blocks = open_timeouts.get()
+        if blocks is not None:
+            blocks[self] = asyncio.current_task()
+        return self
+
+    @wraps(leave)
+    async def leave_tracked(self: asyncio.Timeout, *error: Any) -> bool | None:
+        blocks = open_timeouts.get()
+        if blocks:
+            blocks.pop(self, None)
+        return await leave(self, *error)
+
+    asyncio.Timeout.__aenter__ = enter_tracked  # type: ignore[method-assign]
+    asyncio.Timeout.__aexit__ = leave_tracked  # type: ignore[method-assign, assignment]
+
+
+def is_inside_timeout(handler_task: object) -> bool:
+    """Return whether the current asyncio task, or the handler's for which it acts, is in a block with a deadline."""
+    waiting_tasks = (asyncio.current_task(), handler_task)
+    blocks = open_timeouts.get() or {}
+    return any(task in waiting_tasks and block.when() is not None for block, task in list(blocks.items()))
