@@ -13,11 +13,12 @@ from functools import partial
 from typing import NoReturn
 
 from coordinator.features.tasks.json_budget import count_items
-from worker_agent.errors import NeedsOwnProcess, NonDeterministic, StaleRead
+from worker_agent.errors import NeedsOwnProcess, NonDeterministic
+from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.logs import current_logs
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
-from worker_agent.runtime.replay.differences import Action, explain
+from worker_agent.runtime.replay.differences import Action, after_conflict, explain, stale_read
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.files import StepFiles
@@ -70,7 +71,7 @@ class Replay:
         current_work.set(None)  # In AppTester, a child's task starts with its parent's variables.
         open_timeouts.set({})
 
-        # Each part uses only those above it. `Order` alone calls back, through the two methods that it is given.
+        # Each part uses only those above it. `Order` alone calls back, through the methods that it is given.
         journal = Journal()
         output = Output()
         branches = Branches()
@@ -84,6 +85,7 @@ class Replay:
             patience_s=invocation.patience_s,
             linger=partial(runtime.call, Linger()) if invocation.was_paused else None,
             on_commit=self._replay_commit,
+            on_blocked=self._fail_if_stale,
             on_stuck=self._pause,
         )
         if inspector:
@@ -332,15 +334,24 @@ class Replay:
         unrepeatable = [each.name for each in innermost if not each.may_repeat]
         return left_s, min(unrepeatable, default="")
 
+    def _fail_if_stale(self, missing: CallRecord, action: Action) -> None:
+        """After a conflict, fail the task if nothing is left that could match an entry. A deployment would not help."""
+        if not self.journal.stale_key:
+            return
+        other_tasks = self.branches.tasks - {asyncio.current_task()}  # A plain handler calls through a task.
+        is_only_branch = current_caller() is self._scopes.root.owner and not other_tasks
+        # A handler that has given up a call before may do so again, and then go on to the entry.
+        if is_only_branch and not self.journal.has_cancellations:
+            self._fatal.fail(stale_read(self.journal.stale_key, explain(missing, action)))
+
     def _pause(self, missing: CallRecord, action: Action) -> None:
-        """End an attempt whose handler does not make the call that the journal has next."""
+        """End an attempt whose handler has not made the call that the journal has next. It may only be slow."""
         difference = self._model_calls.explain(missing, action.location) or explain(missing, action)
+        detail = action.error
         if self.journal.stale_key:
-            # The new value has caused the difference, so no deployment could remove it. Fail instead of pausing.
-            problem = f"another writer changed state key {self.journal.stale_key!r}, and {difference.summary}"
-            self._fatal.unwind(StaleRead(f"{problem}; make the tasks serial, or append to a log instead"))
-        else:
-            self._fatal.unwind(NonDeterministic(difference, action.error))
+            difference = after_conflict(difference)
+            detail = f"state key {self.journal.stale_key!r}"
+        self._fatal.unwind(NonDeterministic(difference, detail))
 
     def _replay_commit(self, record: CallRecord) -> None:
         self.commits.replay(record)

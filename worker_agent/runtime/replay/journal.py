@@ -33,6 +33,8 @@ class Journal:
         """The number of commit points in the log."""
         self.stale_key = ""
         """Set if the task is replayed because another writer has changed this key."""
+        self.has_cancellations = False
+        """Whether the handler has cancelled any call of an earlier attempt."""
         self._last_read_values: dict[str, str] = {}
 
     def load(self, entries: Iterable[JournalEntry]) -> None:
@@ -77,6 +79,8 @@ class Journal:
                 self.values[record.path] = record
             else:
                 self.unmatched[record.path] = record
+            if record.kind == "failure" and record.is_cancellation:
+                self.has_cancellations = True
 
         for record in self.unmatched.values():
             if not record.is_ordered:
