@@ -154,4 +154,5 @@ def test_an_operator_lets_paused_tasks_keep_their_replies(cluster: LocalCluster,
         task.signal("second")
         assert task.result(WAIT_S) == ["Summarize: SECRET a", "Summarize: SECRET b"]
     assert len(model.requests) == 2 * len(tasks)
-    assert shipping.get().is_paused
+    # If its retry was running on the dead worker, it does not count as paused until the next one has ended.
+    wait_until(lambda: shipping.get().is_paused, "the task with the renamed step is still paused")
