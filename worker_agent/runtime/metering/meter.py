@@ -26,7 +26,6 @@ from coordinator.features.quotas.usage import check_model
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.errors import Outage
-from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
 from worker_agent.runtime.metering.prices import Prices
@@ -70,7 +69,7 @@ class Meter:
         """An event of the task's thread that is sent only if a model is called. It must be safe to repeat."""
         self.sent_first: list[Future[Any]] = []
         """The settlements of the calls that did not wait for a reservation."""
-        self.reported_errors: dict[str, ModelError] = {}
+        self.reported_errors: dict[str, Exception] = {}
         """The failures that providers have reported after the status 200, by their own messages."""
         self._pinged_at_s = 0.0
         """When a waiting thread gave the loop a callback that has not run yet, or 0."""

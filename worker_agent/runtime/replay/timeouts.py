@@ -30,14 +30,15 @@ def track_timeouts() -> None:
         return self
 
     @wraps(leave)
-    async def leave_tracked(self: asyncio.Timeout, *error: Any) -> bool | None:
+    async def leave_tracked(self: asyncio.Timeout, *error: Any) -> None:
         blocks = open_timeouts.get()
         if blocks:
             blocks.pop(self, None)
-        return await leave(self, *error)
+        await leave(self, *error)
 
-    asyncio.Timeout.__aenter__ = enter_tracked  # type: ignore[method-assign]
-    asyncio.Timeout.__aexit__ = leave_tracked  # type: ignore[method-assign, assignment]
+    timeout_class: Any = asyncio.Timeout
+    timeout_class.__aenter__ = enter_tracked
+    timeout_class.__aexit__ = leave_tracked
 
 
 def is_inside_timeout(handler_task: object) -> bool:

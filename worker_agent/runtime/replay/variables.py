@@ -31,7 +31,7 @@ def captured_variables(function: FunctionType, handler: Callable[..., Any]) -> d
         return {}
     if not inner.__code__.co_qualname.startswith(f"{handler_code.co_qualname}.<locals>."):
         return {}
-    variables = {}
+    variables: dict[str, object] = {}
     for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
         with suppress(ValueError):  # The variable has no value yet.
             if name not in handler_code.co_freevars and isinstance(cell.cell_contents, _IMMUTABLE):
