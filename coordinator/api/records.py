@@ -2215,6 +2215,8 @@ class TokenScope(Record, proto="token_types.TokenScope"):
     """The most urgent class, "P0" to "P6"; empty for no limit."""
     allow_no_user: bool = False
     """It may submit tasks without a user, to which no per-user quota applies. An operator's token always may."""
+    allow_schedules: bool = False
+    """It may create and resume schedules, and delay tasks. A token without `user` always may."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -38,6 +38,7 @@ from coordinator.dev.machine import load_config
 from coordinator.dev.stand_in import running_stand_in
 from coordinator.dev.terminal import Terminal
 from coordinator.features.auth.tokens.sign_in import sign_in_link
+from coordinator.features.quotas.policy import describe_user_budget
 
 DASHBOARD_PORT = 7100
 KEYS_MIN = 1_000
@@ -212,6 +213,7 @@ def _run_cluster(
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the demo reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
+            quickstart.use_dev_quotas(cluster.client())
             with running_dashboard(cluster, DASHBOARD_PORT) as address:
                 link = sign_in_link(cluster.client().tokens, address)
                 echo(
@@ -246,12 +248,14 @@ def _summary(
     gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
     examples = [*example_commands(tasks), "scale status" if cluster.config.scaling.pools else "status"]
     command = _clusterctl(cluster)
+    user_limits = cluster.client().quotas.usage().accounts[0].limits
     return join_lines(
         f"The cluster is running {app} (tasks: {', '.join(tasks)}).",
         f"  dashboard  {link} (signs you in once, within 15 minutes)",
         *([f"  gateway    {gateway}"] if instance.gateway_address else []),
         *([f"  Consul     {consul.ui_url}"] if consul else []),
         *([f"  models     {stand_in_url} (a stand-in, which only repeats what it is told)"] if stand_in_url else []),
+        f"  budget     {describe_user_budget(user_limits)}",
         "",
         "Try, in another terminal:",
         *(f"  {command} {example}" for example in examples),

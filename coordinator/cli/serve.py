@@ -34,6 +34,7 @@ from coordinator.dev.machine import ENV_NAME, Machine, MachineCluster, load_conf
 from coordinator.dev.quickstart import READY_TIMEOUT_S, check_not_in_use
 from coordinator.dev.service import Service, has_systemd
 from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
+from coordinator.features.quotas.policy import describe_user_budget
 from coordinator.features.tasks.balancing.pool import SERVING
 
 POLL_S = 0.5
@@ -258,6 +259,7 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         instance, status = client.tasks.catalog().instances.get(worker.id), client.status()
         if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
+        user_limits = client.quotas.usage().accounts[0].limits
         if not token.exists():
             name = f"serve-{machine.master_id[:48]}-{secrets.token_hex(4)}"
             write_durably(token, client.tokens.create(name, ttl_s=TOKEN_DAYS * DAY_S).encode())
@@ -271,5 +273,6 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         f"  survives {survival_text(status)}",
         f"  gateway  {scheme}://{address}/v1/tasks (CA: {cluster.certificates / 'authority.crt'})",
         f"  token    in {token}, valid for {TOKEN_DAYS} days from the first start",
+        f"  budget   {describe_user_budget(user_limits)}",
         f"  manage   export CLUSTER_CONFIG={shlex.quote(str(machine.config_path))}; clusterctl status",
     )

@@ -30,6 +30,7 @@ from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.dev.machine import master_at, save_config
 from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
+from coordinator.features.quotas.policy import DEV_PROFILE
 
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0
@@ -148,6 +149,12 @@ def _check_ports(daemon: MasterSettings | WorkerSettings) -> None:
                     f"port in use: {address} ({kind} port of {daemon.id}): {error.strerror}; "
                     "stop the process that uses it (another `clusterctl dev` or `serve`?)"
                 ) from None
+
+
+def use_dev_quotas(client: ClusterClient) -> None:
+    """Lift the users' default daily budget, unless the developer has chosen a profile."""
+    if not any(rule.profile for rule in client.quotas.policy().rules):
+        client.quotas.set("cluster", profile=DEV_PROFILE)
 
 
 def active_workers(client: ClusterClient) -> set[str]:

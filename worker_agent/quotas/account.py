@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, USD_DIGITS, has_counter
+from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, UNCACHED_BUDGETS, USD_DIGITS, has_counter
 from coordinator.features.quotas.policy import Amounts, Subject
 
 DAY_MS = 86_400_000
@@ -24,6 +24,10 @@ _COUNTERS: dict[str, tuple[str, ...]] = {name: (name,) for name in GAUGES}
 """The limits that each resource counts against."""
 _COUNTERS |= {name: (f"{name}_burst", f"{name}_per_day", f"{name}_per_month") for name in CONSUMABLES}
 _COUNTERS |= {name: (f"{name}_per_day", f"{name}_per_month") for name in MEASURED}
+# Only the reply tells how much of a prompt was cached, so a reservation counts in full against these too.
+_COUNTERS["tokens"] += UNCACHED_BUDGETS
+CACHED_TOKENS = "cached_tokens"
+"""In a charge, the part of "tokens" that `UNCACHED_BUDGETS` leave out."""
 _RATES = {f"{name}_burst": f"{name}_per_min" for name in CONSUMABLES}
 _encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 
@@ -90,10 +94,12 @@ class Account:
     def charge(self, amounts: Amounts) -> None:
         """Count resources as used, even beyond their limits. A negative amount corrects a charge."""
         for resource, amount in amounts.items():
-            if amount and resource not in GAUGES:
-                for name in _COUNTERS[resource]:
-                    if name not in _RATES or name in self.limits:
-                        self.charged[name] = max(0, self.charged.get(name, 0) + amount)
+            if resource in GAUGES or resource == CACHED_TOKENS:
+                continue
+            for name in _COUNTERS[resource]:
+                change = amount - amounts.get(CACHED_TOKENS, 0) if name in UNCACHED_BUDGETS else amount
+                if change and (name not in _RATES or name in self.limits):
+                    self.charged[name] = max(0, self.charged.get(name, 0) + change)
 
     def hold(self, amounts: Amounts, sign: int) -> None:
         """Add (1) or remove (-1) a reservation's amounts."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coordinator.features.monitoring.samples import Sample
-from coordinator.features.quotas.model import BUDGETS, format_amount
+from coordinator.features.quotas.model import BUDGETS, UNCACHED_PER_DAY, format_amount
 from coordinator.features.quotas.policy import CLUSTER, Subject
 from worker_agent.quotas.account import Account, Shortage, rounded
 
@@ -38,13 +38,15 @@ class SharedBudgets:
                 self._refused[each.subject, each.limit_name] = now_ms, each.amount
 
     def measure(self, accounts: Iterable[Account], now_ms: int) -> Sample:
-        """Return `budget_percent` and `budgets_spent`, given the shared accounts as they are stored."""
+        """Return `budget_percent`, `budgets_spent` and `uncached_tokens_today`, given the stored shared accounts."""
         self._refused = {key: each for key, each in self._refused.items() if now_ms - each[0] < REFUSAL_MS}
         sample, needed = Sample({"budget_percent": 0, "budgets_spent": 0}), self.subjects
         for account in sorted(accounts, key=lambda each: each.subject):  # The cluster is first.
             if account.subject not in needed and now_ms - account.time_ms >= IDLE_MS:
                 continue
             account.advance(now_ms)
+            if account.subject == CLUSTER:
+                sample.values["uncached_tokens_today"] = account.charged.get(UNCACHED_PER_DAY, 0)
             for name in (name for name in BUDGETS if name in account.limits):
                 used, limit = account.charged.get(name, 0), account.limits[name]
                 if limit and (percent := 100 * used / limit) > sample.values["budget_percent"]:

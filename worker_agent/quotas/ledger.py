@@ -40,7 +40,7 @@ from coordinator.features.quotas import model
 from coordinator.features.quotas.model import format_amount
 from coordinator.features.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, QuotaRules, Subject
 from coordinator.features.quotas.usage import COUNTERS, ERASED_USER, NAME_CHARS_MAX, check_model
-from worker_agent.quotas.account import DAY_MS, Account, Shortage, rounded
+from worker_agent.quotas.account import CACHED_TOKENS, DAY_MS, Account, Shortage, rounded
 from worker_agent.quotas.budgets import SharedBudgets
 from worker_agent.quotas.history import NOTHING, Changes, Counts, Labels, combine, day_of, read_counts
 
@@ -359,7 +359,11 @@ class Ledger:
 
 def _charges(counts: Counts) -> dict[str, float]:
     usage = dict(zip(COUNTERS, counts, strict=True))
-    return {"tokens": usage["input_tokens"] + usage["output_tokens"], "usd": usage["cost_usd"]}
+    return {
+        "tokens": usage["input_tokens"] + usage["output_tokens"],
+        CACHED_TOKENS: usage["cached_tokens"],
+        "usd": usage["cost_usd"],
+    }
 
 
 def _refuse_unpriced(accounts: Iterable[Account], model_name: str) -> None:

@@ -76,12 +76,15 @@ class TokenScope(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     PRIORITY_MAX_FIELD_NUMBER: _builtins.int
     ALLOW_NO_USER_FIELD_NUMBER: _builtins.int
+    ALLOW_SCHEDULES_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """Only this user's; empty for any user."""
     priority_max: _builtins.str
     """The most urgent class, "P0" to "P6"; empty for no limit."""
     allow_no_user: _builtins.bool
     """It may submit tasks without a user, to which no per-user quota applies. An operator's token always may."""
+    allow_schedules: _builtins.bool
+    """It may create and resume schedules, and delay tasks. A token without `user` always may."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only these tasks and pipelines; empty for all."""
@@ -93,10 +96,11 @@ class TokenScope(_message.Message):
         tasks: _abc.Iterable[_builtins.str] | None = ...,
         priority_max: _builtins.str = ...,
         allow_no_user: _builtins.bool = ...,
+        allow_schedules: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_no_user", b"allow_no_user", "priority_max", b"priority_max", "tasks", b"tasks", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_no_user", b"allow_no_user", "allow_schedules", b"allow_schedules", "priority_max", b"priority_max", "tasks", b"tasks", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

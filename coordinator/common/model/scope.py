@@ -28,10 +28,23 @@ class Scope:
     """Whether submissions must name a user, so that per-user quotas apply."""
     is_sign_in: bool = False
     """Whether the user has signed in at the application's own service, and so may manage their secrets."""
+    allow_schedules: bool = True
+    """Whether it may create work that starts later, and so can spend after the caller's token has expired."""
 
     @classmethod
-    def parse(cls, user: str | None = None, tasks: Iterable[str] | None = None, priority_max: str = "") -> Self:
-        """Build a token's scope. Raises InvalidRequest, also for an empty user or list, which must not mean "all"."""
+    def parse(
+        cls,
+        user: str | None = None,
+        tasks: Iterable[str] | None = None,
+        priority_max: str = "",
+        *,
+        allow_schedules: bool = False,
+    ) -> Self:
+        """Build a token's scope. A token for any user may always schedule, and one user's only with `allow_schedules`.
+
+        Raises:
+            InvalidRequest: A value is invalid. So is an empty user or list, which must not mean "all".
+        """
         names = frozenset([tasks] if isinstance(tasks, str) else tasks or ())
         if user is not None:
             check_user_id(user)
@@ -44,7 +57,7 @@ class Scope:
                 raise InvalidRequest(f"invalid task name {name[:64]!r}; {advice}")
         if not re.fullmatch("([Pp][0-6])?", priority_max):
             raise InvalidRequest(f"invalid priority {priority_max[:64]!r}; use P0 to P6")
-        return cls(user, names or None, priority_max.upper())
+        return cls(user, names or None, priority_max.upper(), allow_schedules=allow_schedules or user is None)
 
     @classmethod
     def of_handler(cls, user: str, cross_user: bool, priority_max: str = "") -> Self:
@@ -81,15 +94,24 @@ class Scope:
                 f"priority {priority} is above the limit of the caller's token or source; use {self.priority_max} to P6"
             )
 
+    def check_may_schedule(self, action: str) -> None:
+        """Raise Forbidden unless the caller may create work for later. `action` is such as "create a schedule"."""
+        if not self.allow_schedules:
+            raise Forbidden(
+                f"this user's token may not {action}, because that work could outlast the token; "
+                "let a handler do it, or issue the token with `allow_schedules`"
+            )
+
     def narrow(self, other: Scope) -> Scope:
         """Return what both scopes allow. Raises Forbidden if they are for different users."""
         if other.user is not None:
             self.check(other.user)
         return Scope(
-            self.user if other.user is None else other.user,
-            self.tasks if other.tasks is None else frozenset(filter(self.lists, other.tasks)),
-            max(self.priority_max, other.priority_max),
-            self.needs_user or other.needs_user,
+            user=self.user if other.user is None else other.user,
+            tasks=self.tasks if other.tasks is None else frozenset(filter(self.lists, other.tasks)),
+            priority_max=max(self.priority_max, other.priority_max),
+            needs_user=self.needs_user or other.needs_user,
+            allow_schedules=self.allow_schedules and other.allow_schedules,
         )
 
 

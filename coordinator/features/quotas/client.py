@@ -63,7 +63,7 @@ class AsyncQuotasClient(Namespace):
             name: One user or instance. By default, each of them.
             limits: Values by limit name, such as "tokens_per_day". None means unlimited.
             tier: For users: "free", "basic", "premium" or "enterprise".
-            profile: For the cluster: "default", "reference" or "unlimited".
+            profile: For the cluster: "default", "dev", "reference" or "unlimited".
             reset: Remove the settings that are not given. Otherwise they stay as they are.
             request_id: Makes your own retry apply at most once. Generated if empty.
 

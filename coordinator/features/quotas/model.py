@@ -31,6 +31,9 @@ RANKED = ("tokens", *MEASURED)
 """The resources whose top users are known."""
 CONSUMABLES = ("tokens", "usd", "requests", "submissions")
 """Resources that are used up. Each has a rate, a burst, and daily and monthly budgets."""
+UNCACHED_PER_DAY = "uncached_tokens_per_day"
+UNCACHED_BUDGETS = (UNCACHED_PER_DAY, "uncached_tokens_per_month")
+"""Further budgets of the resource "tokens". They leave out the input that a provider has read from its cache."""
 TASK_RESOURCES = ("tasks", "cpu_cores", "memory_gb", "disk_mb_per_s", "network_mbps")
 """What a task holds while it runs."""
 GAUGES = ("concurrency", *TASK_RESOURCES)
@@ -38,6 +41,7 @@ GAUGES = ("concurrency", *TASK_RESOURCES)
 RESOURCES = (*CONSUMABLES, *GAUGES)
 LIMITS = (
     *(f"{name}_{kind}" for name in CONSUMABLES for kind in ("per_min", "burst", "per_day", "per_month")),
+    *UNCACHED_BUDGETS,
     *GAUGES,
     "program_cores",
 )

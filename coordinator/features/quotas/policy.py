@@ -13,7 +13,16 @@ from typing import NamedTuple
 
 from coordinator.api.v1.quota_types_pb2 import QuotaRule
 from coordinator.common.model.keys import SYSTEM_USER
-from coordinator.features.quotas.model import BUDGETS, CONSUMABLES, MEASURED, TASK_RESOURCES, USER_RATES
+from coordinator.features.quotas.model import (
+    BUDGETS,
+    CONSUMABLES,
+    MEASURED,
+    TASK_RESOURCES,
+    UNCACHED_BUDGETS,
+    UNCACHED_PER_DAY,
+    USER_RATES,
+    format_amount,
+)
 
 Amounts = Mapping[str, float]
 
@@ -29,17 +38,25 @@ def _row(*values: float) -> dict[str, float]:
 
 
 BASE_ALLOCATION = _row(0.5, 1, 25, 25, 100)
+_DEFAULT_USER_RATES = {
+    # Each call repeats the conversation. With 200,000 tokens, these allow 50 calls at once, then one every 6 s.
+    "tokens_per_min": 2_000_000,
+    "tokens_burst": 10_000_000,
+    "disk_mb_per_s": 20,
+    "network_mbps": 20,
+    "program_cores": 1,
+}
+# This fits a busy day of a resident OpenClaw. Its prompt of 57 KiB is 15,000 tokens, or 40,000 with a conversation.
+# Assume that the provider's cache has expired before each turn, and serves only the turn's later calls:
+#   48 heartbeats and a nightly job, of 40,000 each                  1,960,000
+#   50 messages, of 40,000 and 10,000 for tool results and replies   2,500,000
+#   in all                                                           4,460,000
+DEFAULT_UNCACHED_PER_DAY = 5_000_000
+DEV_PROFILE = "dev"
+"""The profile of `clusterctl dev`, where one developer plays every user."""
 PROFILES: dict[str, dict[str, Amounts]] = {
-    "default": {
-        "user": {
-            # Each call repeats the conversation. With 200,000 tokens, these allow 50 calls at once, then one every 6 s.
-            "tokens_per_min": 2_000_000,
-            "tokens_burst": 10_000_000,
-            "disk_mb_per_s": 20,
-            "network_mbps": 20,
-            "program_cores": 1,
-        }
-    },
+    "default": {"user": {**_DEFAULT_USER_RATES, UNCACHED_PER_DAY: DEFAULT_UNCACHED_PER_DAY}},
+    DEV_PROFILE: {"user": _DEFAULT_USER_RATES},
     # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
     "reference": {
         "instance": _row(2, 4, 100, 100, 1_000, 400_000),
@@ -183,6 +200,14 @@ class QuotaRules:
         return {name: value for name, value in {**inherited, **own}.items() if value != math.inf}
 
 
+def describe_user_budget(limits: Amounts) -> str:
+    """Say what each user may spend, and how to change that, given the limits of scope `user`."""
+    budgets = [f"{name}={format_amount(limits[name])}" for name in BUDGETS if name in limits]
+    if not budgets:
+        return "users have no daily or monthly budget; to set one, see `clusterctl quota set --help`"
+    return f"each user has {' and '.join(budgets)}; to change that, see `clusterctl quota set --help`"
+
+
 def _scale(amounts: Amounts, multiplier: float) -> Amounts:
     return {
         name: math.ceil(value * multiplier) if name in _WHOLE_LIMITS else round(value * multiplier, 6)
@@ -196,4 +221,6 @@ def _admits(scope: str, limit_name: str) -> bool:
 
 
 def _resource(limit_name: str) -> str:
+    if limit_name in UNCACHED_BUDGETS:
+        return "tokens"
     return prefix if (prefix := limit_name.partition("_")[0]) in CONSUMABLES else limit_name

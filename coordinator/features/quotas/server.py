@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from functools import lru_cache
 
 from coordinator.api.v1 import quota_pb2
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.quota_pb2 import GetQuotaPolicyResponse
 from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceServicer, add_QuotaPolicyServiceServicer_to_server
@@ -13,7 +15,9 @@ from coordinator.common.rpc import digests
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.features.quotas.machine import RULES, RULES_MAX, check_rule
-from coordinator.features.quotas.policy import Rule
+from coordinator.features.quotas.policy import CLUSTER, QuotaRules, Rule, Subject, describe_user_budget
+
+_log = logging.getLogger(__name__)
 
 
 class QuotaPolicyService(QuotaPolicyServiceServicer):
@@ -48,7 +52,15 @@ def _encode(rule: Rule) -> bytes:
     return GetQuotaPolicyResponse(rules=[rule.to_proto()]).SerializeToString(deterministic=True)
 
 
+async def _log_user_budget(master: Master) -> None:
+    """Show the budget wherever a cluster starts. Under systemd or in a container, the log is the only output."""
+    rules = RULES.of(await master.read(CONSISTENCY_STALE, None))
+    policy = QuotaRules(rules[subject] for subject in (CLUSTER, Subject("user")) if subject in rules)
+    _log.info("quotas: %s", describe_user_budget(policy.limits(Subject("user"))))
+
+
 PART = ServerPart(
+    leader_tasks=[_log_user_budget],
     services=[
         Service("coordinator.api.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
     ],

@@ -80,7 +80,7 @@ def service(client: ClusterClient) -> str:
 @pytest.mark.behaviour
 def test_a_user_token_cannot_learn_of_another_users_task(call: Gateway, client: ClusterClient, service: str) -> None:
     """Every route answers as it does for an unknown id, whether the task is waiting or finished."""
-    ann, bob = mint_user_token(service, "ann"), mint_user_token(service, "bob")
+    ann, bob = mint_user_token(service, "ann"), mint_user_token(service, "bob", allow_schedules=True)
     finished = call(bob, f"POST tasks/relay?{WAIT}", Idempotency_Key="k")
     waiting = call(bob, "POST tasks/whoami?delay_s=600", 202)
     assert finished["result"] == "bob"
@@ -152,7 +152,7 @@ def test_a_service_token_cannot_escape_quotas(call: Gateway, client: ClusterClie
 @pytest.mark.behaviour
 def test_revocation_ends_the_streams_of_user_tokens(call: Gateway, client: ClusterClient) -> None:
     """Revoking a service token revokes the tokens that it has signed."""
-    ann = mint_user_token(client.tokens.create(name := unique_name("short")), "ann")
+    ann = mint_user_token(client.tokens.create(name := unique_name("short")), "ann", allow_schedules=True)
     task_id, headers = call(ann, "POST tasks/whoami?delay_s=600", 202)["id"], {"Authorization": f"Bearer {ann}"}
     with requests.get(f"{call._url}tasks/{task_id}/events", headers=headers, stream=True, timeout=WAIT_S) as stream:
         client.tokens.revoke(name)
@@ -163,7 +163,7 @@ def test_revocation_ends_the_streams_of_user_tokens(call: Gateway, client: Clust
 @pytest.mark.behaviour
 def test_callers_that_share_a_batch_keep_their_own_authority(call: Gateway, service: str) -> None:
     """Concurrent waits for one task, and concurrent submissions, are decided one by one."""
-    ann, bob = mint_user_token(service, "ann"), mint_user_token(service, "bob")
+    ann, bob = mint_user_token(service, "ann", allow_schedules=True), mint_user_token(service, "bob")
     task_id = call(ann, "POST tasks/whoami?delay_s=0.3", 202)["id"]
     cases = [(ann, f"GET tasks/{task_id}?{WAIT}", 200), (bob, f"GET tasks/{task_id}?{WAIT}", 404)]
     cases += [(ann, "POST tasks/whoami", 202), (bob, "POST tasks/whoami?priority=P0", 403)]

@@ -111,8 +111,15 @@ class TaskRoutes:
                 raise Forbidden("a user token cannot create tokens; use a service token")
             for name in sorted(wanted.tasks or [""]):
                 token.scope.check(query.user, name, wanted.priority_max)
+            if query.allow_schedules:
+                token.scope.check_may_schedule("create a token that schedules")
         minted = mint_user_token(
-            secret, query.user, tasks=wanted.tasks, priority_max=wanted.priority_max, ttl_s=query.ttl_s
+            secret,
+            query.user,
+            tasks=wanted.tasks,
+            priority_max=wanted.priority_max,
+            allow_schedules=query.allow_schedules,
+            ttl_s=query.ttl_s,
         )
         return json_response(schema.UserToken(minted))
 

@@ -1,4 +1,4 @@
-"""The /v1/schedules routes. A token that may submit a task may also schedule it."""
+"""The /v1/schedules routes. The user's owner decides what a token may do; see rpc/schedules.py."""
 
 from __future__ import annotations
 

@@ -70,11 +70,12 @@ class SubmitQuery(WaitQuery):
 
 
 class MintQuery(Query):
-    """The limits of a user token. They default to those of the service token."""
+    """The limits of a user token. Its tasks and class default to those of the service token."""
 
     user: str = Field(description="The user whose tasks it may submit and see.")
     tasks: str | None = Field(None, description="Names of tasks and pipelines, separated by commas.")
     priority_max: str = Field("", description="Its most urgent class: P0 to P6.")
+    allow_schedules: bool = Field(False, description="Let it create schedules and delayed tasks, which outlast it.")
     ttl_s: float = Field(DEFAULT_USER_TTL_S, ge=1, le=USER_TTL_S_MAX, description="Its lifetime.")
 
 

@@ -24,6 +24,7 @@ from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
 from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER, key_hash, reserved_user
+from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
@@ -109,6 +110,11 @@ class Caller(NamedTuple):
 
     def _check_user_token(self, submission: TaskSubmission, catalog: Catalog, settings: TaskSettings) -> None:
         """Keep a user from taking more of the pool, or more permissions, than the application intends."""
+        if submission.delay_s > 0:
+            self.scope.check_may_schedule("delay a task")
+        # A deadline replaces the class's time to live, so a long one would let a backlog spend each new day's budget.
+        if submission.deadline_s > DAY_S:
+            self.scope.check_may_schedule("set a deadline of more than a day")
         definition = model.find_definition(catalog, submission.name)
         pipeline = catalog.pipelines.get(submission.name)
         default = (pipeline and pipeline.priority) or definition.priority or model.DEFAULT_PRIORITY

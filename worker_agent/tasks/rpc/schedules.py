@@ -44,7 +44,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         self._callers = callers
 
     async def _scope(self, user: str, token: str, context: Context) -> Scope:
-        """Authorize a call. A token that may submit tasks may also manage their schedules."""
+        """Authorize a call. A token that may submit tasks may also see, pause and delete their schedules."""
         caller = await self._callers.identify(caller_of(context), _credential(token), "SubmitTasks")
         check_user(user)
         caller.scope.check(user)
@@ -58,6 +58,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         name = request.name
         sent = request.definition
         scope = await self._scope(user, request.token, context)
+        scope.check_may_schedule("create or replace a schedule")
         model.check_name(name)
         definition = ScheduleDefinition(
             task=sent.task, arguments=sent.arguments or "{}", timing=sent.timing, priority=sent.priority
@@ -105,6 +106,8 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
             raise InvalidRequest("select schedules either by name or with `all`")
         if not request.action or request.action not in schedule_pb2.ScheduleAction.values():
             raise InvalidRequest(f"invalid action {request.action}; use DELETE, PAUSE or RESUME")
+        if request.action == schedule_pb2.SCHEDULE_ACTION_RESUME:
+            scope.check_may_schedule("resume a schedule")
         while True:
             found = await self._find(user, request.name, scope)
             if request.action != schedule_pb2.SCHEDULE_ACTION_DELETE:

@@ -30,6 +30,7 @@ class AsyncTokensClient(Namespace):
         tasks: Iterable[str] | None = None,
         priority_max: str = "",
         allow_no_user: bool = False,
+        allow_schedules: bool = False,
     ) -> str:
         """Create a token and return its secret. Only the hash is sent, so the secret cannot be retrieved later.
 
@@ -41,11 +42,15 @@ class AsyncTokensClient(Namespace):
             tasks: Limit it to these tasks and pipelines.
             priority_max: Its most urgent class, such as "P2".
             allow_no_user: Let it submit tasks without a user, to which no per-user quota applies.
+            allow_schedules: With `user`, let it create schedules and delayed tasks, which outlast it. A token for
+                any user always may.
 
         Raises:
             Refused: The name is taken.
         """
-        secret, scope = new_secret(), replace(Scope.parse(user, tasks, priority_max), needs_user=not allow_no_user)
+        secret = new_secret()
+        scope = Scope.parse(user, tasks, priority_max, allow_schedules=allow_schedules)
+        scope = replace(scope, needs_user=not allow_no_user)
         token = token_types_pb2.CreateToken(
             name=name,
             role=role,

@@ -112,7 +112,12 @@ class Issuer:
                     issuer=settings.issuer,
                     leeway=CLOCK_SKEW_S_MAX,
                 )
-                scope = Scope.parse(claims[settings.user_claim], settings.tasks, settings.priority_max)
+                scope = Scope.parse(
+                    claims[settings.user_claim],
+                    settings.tasks,
+                    settings.priority_max,
+                    allow_schedules=settings.allow_schedules,
+                )
                 issued_ms, expires_ms = (int(1000 * float(claims[name])) for name in ("iat", "exp"))
             except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
                 continue

@@ -61,13 +61,17 @@ def encode_scope(scope: Scope) -> token_types_pb2.TokenScope:
         tasks=sorted(scope.tasks or ()),
         priority_max=scope.priority_max,
         allow_no_user=not scope.needs_user,
+        allow_schedules=scope.allow_schedules,
     )
 
 
 def decode_scope(scope: token_types_pb2.TokenScope, role: str) -> Scope:
     """Decode the scope of a token with the given role. Raises InvalidRequest."""
     needs_user = role != "operator" and not scope.allow_no_user
-    return replace(Scope.parse(scope.user or None, scope.tasks or None, scope.priority_max), needs_user=needs_user)
+    parsed = Scope.parse(
+        scope.user or None, scope.tasks or None, scope.priority_max, allow_schedules=scope.allow_schedules
+    )
+    return replace(parsed, needs_user=needs_user)
 
 
 def new_secret() -> str:

@@ -36,6 +36,9 @@ class SignInSettings:
     """The tasks and pipelines that its users may submit and see. Required."""
     priority_max: Literal["", "P0", "P1", "P2", "P3", "P4", "P5", "P6"] = ""
     """The most urgent class that its users may use; empty for each task's own."""
+    allow_schedules: bool = False
+    """Whether its users may create schedules and delayed tasks, which go on spending after their token has expired.
+    Handlers can always do so for them."""
     gateway_url: Annotated[str, BASE_URL] = ""
     """The gateways' public address, as MCP clients know it. Set it behind a proxy; empty for that of each request."""
 

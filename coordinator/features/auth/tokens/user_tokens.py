@@ -55,6 +55,7 @@ def mint_user_token(
     *,
     tasks: Iterable[str] | None = None,
     priority_max: str = "",
+    allow_schedules: bool = False,
     ttl_s: float = DEFAULT_USER_TTL_S,
 ) -> str:
     """Create a token for one user, offline. It never allows more than the service token does.
@@ -64,6 +65,7 @@ def mint_user_token(
         user: The user's id.
         tasks: The tasks and pipelines that it may submit and see. Default: those of the service token.
         priority_max: Its most urgent class, such as "P2". Default: that of the service token.
+        allow_schedules: Let it create schedules and delayed tasks, which go on spending after it has expired.
         ttl_s: Its lifetime in seconds, at most one day.
 
     Raises:
@@ -75,10 +77,15 @@ def mint_user_token(
         raise InvalidRequest("a user token needs a user; pass a non-empty one")
     if not 1 <= ttl_s <= USER_TTL_S_MAX:
         raise InvalidRequest(f"invalid user token lifetime {ttl_s:g} s; use 1 to {USER_TTL_S_MAX} seconds")
-    scope, key = Scope.parse(user, tasks, priority_max), _signing_key(secret)
+    scope = Scope.parse(user, tasks, priority_max)
+    key = _signing_key(secret)
     now_s = round(time.time(), 3)  # Whole seconds would not tell whether it precedes an erasure.
     claims = {"sub": user, "iat": now_s, "exp": round(now_s + ttl_s)}
-    limits = {"tasks": scope.tasks and sorted(scope.tasks), "priority_max": scope.priority_max}
+    limits = {
+        "tasks": scope.tasks and sorted(scope.tasks),
+        "priority_max": scope.priority_max,
+        "allow_schedules": bool(allow_schedules),
+    }
     token = jwt.encode(claims | limits, key, ALGORITHM, {"kid": key.public_key().public_bytes_raw().hex()})
     if len(token) > CHARS_MAX:
         raise InvalidRequest(f"the user token would have {len(token)} characters, over {CHARS_MAX}; list fewer tasks")
@@ -102,7 +109,12 @@ def verify(token: str, key: bytes) -> Claims:
             [ALGORITHM],
             {"require": ["sub", "iat", "exp"], "verify_exp": False, "verify_iat": False},
         )
-        scope = Scope.parse(claims["sub"], claims.get("tasks"), claims.get("priority_max", ""))
+        scope = Scope.parse(
+            claims["sub"],
+            claims.get("tasks"),
+            claims.get("priority_max", ""),
+            allow_schedules=claims.get("allow_schedules") is True,
+        )
         if scope.user and 0 < claims["exp"] - claims["iat"] < USER_TTL_S_MAX + 1:
             return Claims(key, scope, float(claims["iat"]), float(claims["exp"]))
     except (jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError, RecursionError):

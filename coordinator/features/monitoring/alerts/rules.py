@@ -203,6 +203,16 @@ _BUILT_IN = (
         "A shared budget is nearly spent. See `clusterctl quota usage --by user`.",
         inhibited_by=["budget_spent"],
     ),
+    # Ten users' default budgets. A budget for each user does not bound the total if strangers can sign up.
+    _rule(
+        "daily_tokens_high",
+        "uncached_tokens_today > 50000000",
+        "cluster",
+        0,
+        "The cluster has used many model tokens today. See `clusterctl quota top`, and set a limit with "
+        "`clusterctl quota set cluster`, or raise this rule's threshold if the use is expected.",
+        inhibited_by=["budget_spent"],
+    ),
     _rule(
         "dispatcher_unavailable",
         "dispatchers_silent > 0",

@@ -17,6 +17,7 @@ USAGE_COLUMNS = (Column("SCOPE"), Column("LIMIT"), Column("USED", right=True), C
 RULE_COLUMNS = (Column("SCOPE"), Column("NAME"), Column("SETTINGS", wrap=True))
 _MODEL_COUNTERS = {
     "Tokens today": "tokens_per_day",
+    "Uncached today": "uncached_tokens_per_day",
     "This month": "tokens_per_month",
     "Requests today": "requests_per_day",
     "Open calls": "concurrency",
@@ -81,12 +82,13 @@ def set_quota(
     Limits (VALUE is a number or "unlimited"):
       tokens_per_min, tokens_burst, tokens_per_day, tokens_per_month,
       the same four for usd (money), requests (model calls) and submissions,
+      uncached_tokens_per_day, uncached_tokens_per_month,
       concurrency, tasks, cpu_cores, memory_gb, disk_mb_per_s, network_mbps,
       program_cores
 
     \b
     Examples:
-      clusterctl quota set user tokens_per_day=2e6 concurrency=4
+      clusterctl quota set user uncached_tokens_per_day=2e6 concurrency=4
       clusterctl quota set cluster usd_per_month=5000
       clusterctl quota set user ann --tier premium
       clusterctl quota set cluster --profile reference

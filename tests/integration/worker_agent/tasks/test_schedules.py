@@ -169,7 +169,7 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
     """Its schedules, and those of its tasks, inherit its class limit."""
     service = client.tokens.create("web")
     client.schedules.create("secret", "broken", user="gus", cron="@yearly")
-    token = mint_user_token(service, "gus", tasks=["tick", "plan"], priority_max="P4")
+    token = mint_user_token(service, "gus", tasks=["tick", "plan"], priority_max="P4", allow_schedules=True)
     headers = {"Authorization": f"Bearer {token}"}
     async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w2')}", headers=headers) as http:
 
@@ -199,6 +199,35 @@ async def test_a_token_stays_within_its_scope(cluster: LocalCluster, client: Clu
         assert "/v1/schedules/{name}" in (await call("GET /v1/openapi.json"))["paths"]
         assert await call("DELETE /v1/schedules") == {"count": 2}
     assert [each.name for each in client.schedules.list(user="gus")] == ["secret"]
+
+
+@pytest.mark.full
+async def test_a_users_token_creates_no_work_for_later(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Its handlers may, and it can stop what they have started."""
+    service = client.tokens.create("sign-up")
+    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w2')}") as http:
+
+        async def call(token: str, request: str, status: int = 200, body: object = None) -> Any:
+            method, url = request.split()
+            async with http.request(method, url, json=body, headers={"Authorization": f"Bearer {token}"}) as response:
+                assert response.status == status, await response.text()
+                return await response.json()
+
+        stranger = (await call(service, "POST /v1/tokens?user=hal"))["token"]
+        await call(stranger, "POST /v1/tasks/plan?wait_s=30", body={"names": ["b"], "options": {"every_s": 3600}})
+        assert await call(stranger, "POST /v1/schedules/b/pause") == {"count": 1}
+        for_later = {
+            "PUT /v1/schedules/a?task=tick&every_s=3600": 200,
+            "POST /v1/schedules/b/resume": 200,
+            "POST /v1/tasks/tick?delay_s=3600": 202,
+            "POST /v1/tasks/tick?deadline_s=1000000": 202,
+        }
+        planner = (await call(service, "POST /v1/tokens?user=hal&allow_schedules=true"))["token"]
+        for request, status in for_later.items():
+            assert "allow_schedules" in (await call(stranger, request, 403))["message"]
+            await call(planner, request, status)
+        await call(client.tokens.create("hals", user="hal"), "POST /v1/tokens?user=hal&allow_schedules=true", 403)
+        assert await call(stranger, "DELETE /v1/schedules") == {"count": 2}
 
 
 @pytest.mark.campaign

@@ -10,6 +10,7 @@ import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -332,7 +333,7 @@ def test_a_user_gets_no_text_of_an_exception(chats: Chats) -> None:
     assert (crashed["error_code"], crashed["id"] in crashed["error"]) == ("internal_error", True)
     assert (refused["error_code"], refused["error"]) == ("plan", "Your plan does not include that.")
     assert "secret-key" in client.tasks.handle(crashed["id"]).get().error
-    user.request("PUT", "/v1/schedules/once?task=echo&at=2020-01-01T00:00:00Z", json={"message": "crash"})
+    client.schedules.create("once", "echo", {"message": "crash"}, user=user.name, at=datetime.now(UTC))
     wait_until(lambda: "secret-key" in str(client.schedules.get("once", user=user.name)), "the run has failed")
     chat = {"model": "chat", "messages": [{"role": "user", "content": script(user.name)}]}
     paths = [f"/v1/tasks/{crashed['id']}", f"/v1/tasks/{crashed['id']}/events", "/v1/threads/a", "/v1/schedules"]

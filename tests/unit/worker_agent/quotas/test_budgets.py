@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.common.model.usage import Usage
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
@@ -105,3 +106,22 @@ def test_an_instance_is_named_until_it_falls_idle() -> None:
     assert "`clusterctl quota set instance w1 tokens_per_month=AMOUNT`" in note
     driver.now_ms += IDLE_MS
     assert levels(driver) == (0, 0)
+
+
+def test_many_users_within_their_budgets_raise_an_alert(tmp_path: Path) -> None:
+    """The cluster's total needs no limit to be watched, and starts again each day."""
+    driver = Driver()
+    leader = Leader(tmp_path)
+
+    def is_high() -> bool | None:
+        leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
+        leader.clock.advance(1)
+        leader.monitor.refresh(leader.state)
+        return observe(leader.monitor, leader.state, BUILT_IN["daily_tokens_high"])["cluster"].holds
+
+    for number in range(13):
+        assert is_high() is False
+        assert driver.call(Usage(4_500_000, cached_tokens=500_000), f"stranger{number}").allowed
+    assert is_high()
+    driver.now_ms += DAY_MS
+    assert is_high() is False

@@ -66,6 +66,13 @@ class Driver:
     def spend(self, tokens: float, user: str = "ann", **fields: Any) -> bool:
         return self.settle(self.reserve(tokens, user, **fields), tokens).allowed
 
+    def call(self, usage: Usage, user: str = "ann") -> QuotaDecision:
+        """Make a model call. Like a real one, it learns what was cached only from the reply."""
+        decision = self.reserve(usage.input_tokens + 32_768, user, usage=Usage(usage.input_tokens).to_proto())
+        if decision.allowed:
+            self.apply(decision.reservation_id, settle=SettleQuota(usage=usage.to_proto()))
+        return decision
+
     def describe(self, **fields: Any) -> GetQuotaUsageResponse:
         self.begin(request := GetQuotaUsageRequest(**fields))
         response = self.ledger.describe(request)
@@ -77,11 +84,46 @@ class Driver:
 
 
 def test_the_defaults_admit_a_long_conversation() -> None:
-    """An agent can send 200,000 tokens every 6 s for as long as it likes."""
+    """An agent can send 200,000 tokens every 6 s, and only the new ones count towards its daily budget."""
     quota = Driver()
     for _ in range(200):
-        assert quota.spend(200_000)
+        assert quota.call(Usage(199_000, cached_tokens=195_000, output_tokens=1_000)).allowed
         quota.now_ms += 6_000
+    assert quota.usage("tokens_per_day") == 40_000_000
+    assert quota.usage("uncached_tokens_per_day") == 1_000_000
+
+
+def test_the_default_budget_fits_a_day_of_openclaw() -> None:
+    """It makes 49 turns of its own, and answers 50 messages with three calls each."""
+    quota = Driver()
+    first = Usage(40_000, output_tokens=200)
+    later = Usage(44_000, cached_tokens=40_000, output_tokens=1_000)
+    for usage in [first] * 49 + [first, later, later] * 50:
+        assert quota.call(usage).allowed
+        quota.now_ms += 60_000
+
+
+def test_the_default_budget_stops_one_user_until_the_next_day() -> None:
+    """It lasts through a failover, and affects nobody else."""
+    quota = Driver()
+    usage = Usage(100_000)
+    assert [quota.call(usage).allowed for _ in range(51)] == [True] * 50 + [False]
+    quota.restart()
+    refusal = quota.call(usage)
+    assert refusal.limit_name == "uncached_tokens_per_day"
+    assert quota.call(usage, "bob").allowed
+    quota.now_ms += refusal.throttle_delay_ms
+    assert quota.call(usage).allowed
+
+
+def test_a_late_settlement_returns_what_was_cached() -> None:
+    """An expired call is charged its whole prompt, until its worker reports the provider's counts."""
+    quota = Driver()
+    call = quota.reserve(1_000, task="chat", ttl_s=1, usage=Usage(1_000).to_proto())
+    quota.now_ms += 2_000
+    assert quota.usage("uncached_tokens_per_day") == 1_000
+    quota.apply(call.reservation_id, settle=SettleQuota(usage=Usage(1_000, cached_tokens=900).to_proto()))
+    assert quota.usage("uncached_tokens_per_day") == 100
 
 
 def start_call(quota: Driver) -> QuotaDecision:

@@ -30,6 +30,9 @@ _TASK = click.option(
     help="Limit it to this task or pipeline. May be repeated.",
 )
 _PRIORITY_MAX = click.option("--priority-max", metavar="CLASS", default="", help="Its most urgent class, P0 to P6.")
+_ALLOW_SCHEDULES = click.option(
+    "--allow-schedules", is_flag=True, help="Let a user's token create schedules and delayed tasks, which outlast it."
+)
 
 
 @click.group(cls=Group)
@@ -50,6 +53,7 @@ def tokens() -> None:
 @click.option("--user", metavar="USER", help="Limit it to this user's tasks.")
 @_TASK
 @_PRIORITY_MAX
+@_ALLOW_SCHEDULES
 @click.option("--allow-no-user", is_flag=True, help="Allow tasks without a user, to which no per-user quota applies.")
 @pass_session
 def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) -> None:
@@ -75,6 +79,7 @@ def create(session: Session, /, name: str, role: str, ttl: str, **scope: Any) ->
 @click.argument("user")
 @_TASK
 @_PRIORITY_MAX
+@_ALLOW_SCHEDULES
 @click.option("--ttl", metavar="DURATION", default=f"{DEFAULT_USER_TTL_S // 60}m", show_default=True, help="Up to 1d.")
 @pass_session
 def mint(session: Session, /, user: str, ttl: str, **scope: Any) -> None:
@@ -140,4 +145,6 @@ def _parse_ttl_s(ttl: str) -> float:
 
 def _describe(scope: TokenScope) -> str:
     user = f"user {scope.user!r}" if scope.user else "any user or none" if scope.allow_no_user else "any user"
-    return "; ".join(filter(None, [user, ", ".join(scope.tasks), scope.priority_max and f"up to {scope.priority_max}"]))
+    priority = f"up to {scope.priority_max}" if scope.priority_max else ""
+    schedules = "may schedule" if scope.user and scope.allow_schedules else ""
+    return "; ".join(filter(None, [user, ", ".join(scope.tasks), priority, schedules]))

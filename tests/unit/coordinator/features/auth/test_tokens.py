@@ -130,7 +130,9 @@ async def test_a_user_token_has_the_intersection_of_both_scopes_until_it_expires
     tokens.draft.time_ms = WallMs(int(time.time() * 1000))
     secret = tokens.create(scope={"tasks": ["a", "b"], "priority_max": "P2"}, ttl_s=9_999)
     minted = mint_user_token(secret, "ann", tasks=["b", "c"], priority_max="P0", ttl_s=60)
-    assert (await tokens.verifier.authorize(minted, SUBMIT)).scope == Scope("ann", frozenset("b"), "P2", True)
+    assert (await tokens.verifier.authorize(minted, SUBMIT)).scope == Scope(
+        "ann", frozenset("b"), "P2", needs_user=True, allow_schedules=False
+    )
     assert not (await tokens.verifier.authorize(mint_user_token(secret, "ann", tasks=["c"]), SUBMIT)).scope.lists("c")
     for signer in (tokens.create(name="bob", scope={"user": "bob"}), tokens.create(name="monitor", role="reader")):
         with pytest.raises(Forbidden):
@@ -165,3 +167,18 @@ def test_minting_refuses_empty_and_invalid_limits(options: dict[str, Any]) -> No
     """An empty value must not yield a token without that limit."""
     with pytest.raises(InvalidRequest):
         mint_user_token(new_secret(), **{"user": "ann", **options})
+
+
+async def test_a_user_may_schedule_only_if_allowed(tokens: Tokens) -> None:
+    """A user who holds a stored token cannot gain the right by signing another."""
+    tokens.draft.time_ms = SystemClock().wall_ms()
+    service = tokens.create()
+    phone = tokens.create(name="phone", scope={"user": "ann"})
+    allowed = [
+        service,
+        mint_user_token(service, "ann", allow_schedules=True),
+        tokens.create(name="planner", scope={"user": "ann", "allow_schedules": True}),
+    ]
+    refused = [phone, mint_user_token(service, "ann"), mint_user_token(phone, "ann", allow_schedules=True)]
+    for secret in allowed + refused:
+        assert (await tokens.verifier.identify(secret)).scope.allow_schedules == (secret in allowed)

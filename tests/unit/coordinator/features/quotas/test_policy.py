@@ -13,7 +13,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.features.quotas.machine import RULES, set_quota
 from coordinator.features.quotas.model import TASK_RESOURCES
-from coordinator.features.quotas.policy import QuotaRules, Subject
+from coordinator.features.quotas.policy import QuotaRules, Subject, describe_user_budget
 
 
 def change(draft: Draft, scope: str = "user", reset: bool = False, **fields: Any) -> QuotaRules:
@@ -66,7 +66,8 @@ def test_rules_merge_and_survive_a_snapshot(draft: Draft) -> None:
     change(draft, name="ann", tier="free", unlimited=["tokens_per_min"])
     policy = change(draft, name="ann", limits={"tasks": 6})
     rates = {"disk_mb_per_s": 10, "network_mbps": 10, "program_cores": 0.5}
-    assert policy.limits(Subject("user", "ann")) == {"concurrency": 1, "tokens_per_day": 50, "tasks": 6, **rates}
+    budgets = {"tokens_per_day": 50, "uncached_tokens_per_day": 2_500_000}
+    assert policy.limits(Subject("user", "ann")) == {"concurrency": 1, "tasks": 6, **budgets, **rates}
     assert [policy.is_limited(TASK_RESOURCES, user, "w1") for user in ("ann", "bob", "")] == [True, False, False]
     assert RULES.of(decode_snapshot(encode_snapshot(draft.finish()))) == RULES.of(draft)
     change(draft, name="ann", reset=True)
@@ -91,3 +92,14 @@ def test_a_bad_rule_is_refused(draft: Draft, fields: dict[str, Any], message: st
     """The refusal says what is wrong."""
     with pytest.raises(Refused, match=message):
         change(draft, **fields)
+
+
+def test_the_budget_that_is_shown_at_start_follows_the_rules(draft: Draft) -> None:
+    """The default profile has one, `dev` has none, and an operator's own are named."""
+
+    def shown(policy: QuotaRules) -> str:
+        return describe_user_budget(policy.limits(Subject("user")))
+
+    assert "uncached_tokens_per_day=5,000,000;" in shown(QuotaRules())
+    assert "no daily or monthly budget" in shown(change(draft, "cluster", profile="dev"))
+    assert "each user has usd_per_month=20;" in shown(change(draft, limits={"usd_per_month": 20}))
