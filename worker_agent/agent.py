@@ -298,7 +298,12 @@ class WorkerAgent:
         stack.push_async_callback(
             _start_tasks(self._sample_metrics(), self._refresh_registration(discovery), self._report_shard_stats())
         )
-        sampling = self._reporter.run(self._directory, self._config.monitoring.interval_s, self._quotas.measure_budgets)
+        sampling = self._reporter.run(
+            self._directory,
+            self._config.monitoring.interval_s,
+            budgets=self._quotas.measure_budgets,
+            expiring_tokens=self._tokens.expiring,
+        )
         stack.push_async_callback(_start_tasks(sampling))
         await self._launcher.start()
         stack.push_async_callback(self._launcher.stop)

@@ -229,8 +229,11 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> No
                     echo(f"{daemon.id} exited with status {daemon.exit_status}; restarting it", err=True)
                     time.sleep(RESTART_DELAY_S)
                     daemon.start()
-            if not summary and (summary := _summary(machine, cluster, client)):
-                echo(summary)
+            if not summary:
+                _create_first_token(machine, client)
+                summary = _summary(machine, cluster, client)
+                if summary:
+                    echo(summary)
             with suppress(CoordinatorError, OSError):
                 _save_masters(machine, client)
             time.sleep(RESTART_DELAY_S if summary else POLL_S)
@@ -249,9 +252,26 @@ def _save_masters(machine: Machine, client: ClusterClient) -> None:
             save_config(machine.directory, current)
 
 
+def _create_first_token(machine: Machine, client: ClusterClient) -> None:
+    """Create DIR/token if it is missing and the masters answer.
+
+    Only the process that runs the daemons does this. If `--install` did too, they would race and create two.
+    """
+    path = machine.directory / TOKEN_NAME
+    if path.exists():
+        return
+    name = f"serve-{machine.master_id[:48]}-{secrets.token_hex(4)}"
+    with suppress(CoordinatorError):
+        # Wait for a leader first. A creation that times out may still commit, and its secret would be lost.
+        client.tokens.list()
+        write_durably(path, client.tokens.create(name, ttl_s=TOKEN_DAYS * DAY_S).encode())
+
+
 def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
-    """Describe the cluster once this machine serves the app, and return "" until then. Creates the first token."""
+    """Describe the cluster once this machine serves the app and has its token, and return "" until then."""
     token, worker = machine.directory / TOKEN_NAME, worker_settings(cluster.config, machine.worker_id)
+    if not token.exists():
+        return ""
     try:
         # A worker is "starting" until the app's startup hooks have run, and they may yet fail.
         views = client.nodes.list().nodes
@@ -260,9 +280,6 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
         user_limits = client.quotas.usage().accounts[0].limits
-        if not token.exists():
-            name = f"serve-{machine.master_id[:48]}-{secrets.token_hex(4)}"
-            write_durably(token, client.tokens.create(name, ttl_s=TOKEN_DAYS * DAY_S).encode())
     except CoordinatorError:
         return ""
     scheme, address = "https" if worker.gateway_tls else "http", instance.gateway_address

@@ -56,6 +56,7 @@ CASES = [
     Case("app_failing", "cluster", "apps_failing", 0, 1, 0.5, "critical", PAGE),
     Case("budget_spent", "cluster", "budgets_spent", 0, 1, 0.5, "critical", PAGE),
     Case("certificate_expiring", "cluster", "certificate_days_left", 30, 29, 0, "warning", WARN),
+    Case("token_expiring", "cluster", "bearer_tokens_expiring", 0, 1, 0, "warning", WARN),
     Case("dispatcher_unavailable", "pool/gpt", "dispatchers_silent", 0, 1, 1, "critical", PAGE),
     Case(
         "pool_without_instances",

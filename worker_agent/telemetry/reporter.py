@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -17,6 +17,8 @@ from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
 from coordinator.common.model import Clock
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
+from coordinator.features.auth.tokens.expiry import describe_expiry
+from coordinator.features.auth.tokens.model import Token
 from coordinator.features.monitoring.samples import Sample
 from worker_agent.runtime.metrics import CollectionCounter
 from worker_agent.telemetry.histograms import HistogramReporter
@@ -62,8 +64,15 @@ class MetricsReporter:
         self._sent_at_s: dict[int, float] = {}
         self._round_trips_ms: list[float] = []
 
-    async def run(self, directory: Path, interval_s: float, budgets: Callable[[], Awaitable[Sample]]) -> None:
-        """Sample the system metrics and the shared budgets until cancelled."""
+    async def run(
+        self,
+        directory: Path,
+        interval_s: float,
+        *,
+        budgets: Callable[[], Awaitable[Sample]],
+        expiring_tokens: Callable[[], Sequence[Token]],
+    ) -> None:
+        """Sample the system metrics, the shared budgets and the expiring tokens until cancelled."""
         sampler, collections = ResourceSampler(directory), CollectionCounter()
 
         def sample() -> dict[str, float]:
@@ -81,6 +90,10 @@ class MetricsReporter:
             if expires_ms := self._certificate_expires_ms():
                 values["certificate_days_left"] = (expires_ms - self._clock.wall_ms()) / 1000 / DAY_S
             values["users_near_limit"] = self._users_near_limit()
+            expiring = expiring_tokens()
+            values["bearer_tokens_expiring"] = len(expiring)
+            if expiring:
+                self._notes["bearer_tokens_expiring"] = describe_expiry(expiring[0], self._clock.wall_ms())
             self._recorded.add([("", "gc_frequency", collections.take(), 1)])
             self.resources, self._round_trips_ms, self._has_news = values, [], True
             await asyncio.sleep(interval_s)

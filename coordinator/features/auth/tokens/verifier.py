@@ -21,6 +21,7 @@ from coordinator.common.rpc.table_cache import TableCache
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.tokens import user_tokens
+from coordinator.features.auth.tokens.expiry import TokenUse, find_expiring
 from coordinator.features.auth.tokens.model import SECRET_PREFIX, TOKEN_ROLES, Token, hash_secret, require_valid
 
 POLL_S = 2.0
@@ -52,6 +53,13 @@ class TokenVerifier(TableCache):
         self._by_hash: dict[bytes, Token] = {}
         self._by_key: dict[bytes, Token] = {}
         self._verified: LRUCache[bytes, user_tokens.Claims] = LRUCache(VERIFIED_MAX)
+        self._used_ms: dict[bytes, int] = {}
+        """When each token was last presented, by its hash. Invariant: every key is in `_by_hash`."""
+
+    def expiring(self) -> list[Token]:
+        """Return the tokens that this verifier has seen in use and that are about to expire, the most urgent first."""
+        uses = [TokenUse(self._by_hash[secret_hash], used_ms) for secret_hash, used_ms in self._used_ms.items()]
+        return find_expiring(uses, self._clock.wall_ms())
 
     async def authorize(self, secret: str, method: str) -> Token:
         """Return a token if its role may call the given gRPC method. Raises like `identify`, or Forbidden."""
@@ -95,7 +103,10 @@ class TokenVerifier(TableCache):
             await self.refresh_soon().wait()
             if (token := look_up()) is None and self._problem is not None:
                 raise Unreachable("cannot verify the token while the masters are unavailable; try again later")
-        return require_valid(token, self._clock.wall_ms())
+        now_ms = self._clock.wall_ms()
+        if token is not None:
+            self._used_ms[token.secret_hash] = now_ms
+        return require_valid(token, now_ms)
 
     async def _update(self) -> None:
         try:
@@ -108,6 +119,7 @@ class TokenVerifier(TableCache):
             self._digest = response.digest
             self._by_hash = {token.secret_hash: Token.from_proto(token) for token in response.tokens}
             self._by_key = {token.public_key: token for token in self._by_hash.values()}
+            self._used_ms = {key: used_ms for key, used_ms in self._used_ms.items() if key in self._by_hash}
 
 
 @cache

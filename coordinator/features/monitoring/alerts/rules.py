@@ -370,6 +370,14 @@ _BUILT_IN = (
         0,
         "A certificate expires soon. See `clusterctl status`.",
     ),
+    _rule(
+        "token_expiring",
+        "bearer_tokens_expiring > 0",
+        "cluster",
+        0,
+        "A token that is in use needs replacing. Give its callers a new one from `clusterctl tokens create`, "
+        "and then run `clusterctl tokens revoke` on the old one.",
+    ),
 )
 BUILT_IN = {rule.name: rule for rule in _BUILT_IN}
 

@@ -43,7 +43,8 @@ def test_one_machine_serves_and_keeps_its_data(machine: Served) -> None:
     assert machine.chat("ann", "first")[0] == 200
     with connect(config=machine.config) as client:
         assert not client.status().problems
-        assert client.tokens.list().tokens[0].name.startswith("serve-m1-")
+        (token,) = client.tokens.list().tokens
+        assert token.name.startswith("serve-m1-")
     again = run_clusterctl("serve", "--dir", machine.directory)
     assert (again.returncode, "is in use by" in again.stderr) == (1, True)
 

@@ -14,6 +14,7 @@ from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
 from coordinator.common.model import SystemClock, WallMs
 from coordinator.common.model.errors import Forbidden, InvalidRequest, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
@@ -45,6 +46,11 @@ class Tokens(SystemClock):
         fields["public_key"] = public_key(secret)
         create_token(self.draft, CreateToken(**fields))
         return secret
+
+    def expiring_after(self, days: float) -> list[str]:
+        """Let time pass, and return the names of the tokens that then need replacing."""
+        self.draft.time_ms = WallMs(self.draft.time_ms + round(days * DAY_S * 1_000))
+        return [token.name for token in self.verifier.expiring()]
 
     async def _fetch(self, known_digest: bytes) -> SyncTokensResponse:
         self.fetches += 1
@@ -182,3 +188,30 @@ async def test_a_user_may_schedule_only_if_allowed(tokens: Tokens) -> None:
     refused = [phone, mint_user_token(service, "ann"), mint_user_token(phone, "ann", allow_schedules=True)]
     for secret in allowed + refused:
         assert (await tokens.verifier.identify(secret)).scope.allow_schedules == (secret in allowed)
+
+
+async def test_a_token_in_use_is_reported_from_its_last_week_until_it_is_revoked(tokens: Tokens) -> None:
+    """A forgotten token is not, and the report does not end when the callers begin to fail."""
+    web = tokens.create(ttl_s=30 * DAY_S)
+    await tokens.verifier.identify(tokens.create(name="forgotten", ttl_s=30 * DAY_S))
+    assert tokens.expiring_after(22) == []
+    await tokens.verifier.identify(web)
+    assert tokens.expiring_after(0.9) == []
+    assert tokens.expiring_after(0.2) == ["web"]
+    tokens.expiring_after(8)
+    with pytest.raises(Unauthenticated):
+        await tokens.verifier.identify(web)
+    assert tokens.expiring_after(0) == ["web"]
+    revoke_token(tokens.draft, RevokeToken(name="web"))
+    await tokens.verifier.refresh_soon().wait()
+    assert tokens.expiring_after(0) == []
+
+
+async def test_short_lived_tokens_are_reported_late_or_never(tokens: Tokens) -> None:
+    """A service token that only signs user tokens is in use."""
+    tokens.draft.time_ms = SystemClock().wall_ms()
+    await tokens.verifier.identify(mint_user_token(tokens.create(name="signer", ttl_s=4 * DAY_S), "ann"))
+    await tokens.verifier.identify(tokens.create(name="session", ttl_s=DAY_S))
+    assert tokens.expiring_after(0.9) == []
+    assert tokens.expiring_after(2) == []
+    assert tokens.expiring_after(0.2) == ["signer"]
