@@ -134,6 +134,8 @@ def newest_first(home: Home, index: Index, *, first: int, last: int) -> Iterator
             if entry.sequence < first:
                 return
             yield entry
+        if len(page) < limit:  # Most homes have one page, and another scan would double their cost.
+            return
         before = page[-1].key
         limit = min(4 * limit, _SCAN_ROWS_MAX)
 
