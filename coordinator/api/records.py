@@ -2467,8 +2467,6 @@ class WorkerApp(Record, proto="app.WorkerApp"):
     """The Python executable of its handler processes."""
     env_file: str = ""
     """The worker's --env-file; empty for none."""
-    python_path: str = ""
-    """The worker's PYTHONPATH; empty for none."""
     source_roots: Sequence[str] = field(default_factory=list)
     """The directories and files that the version was read from."""
     main_file: str = ""
@@ -2480,10 +2478,6 @@ class WorkerApp(Record, proto="app.WorkerApp"):
     hash_seed: int = 0
     """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is
     logged."""
-    user_id: int = 0
-    """The account that runs it; 0 on Windows."""
-    group_ids: Sequence[int] = field(default_factory=list)
-    """That account's groups, with the primary one first; empty on Windows."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

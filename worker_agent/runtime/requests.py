@@ -62,6 +62,8 @@ class Invocation(NamedTuple):
     """The ids of the differences in model calls despite which an operator lets the recorded replies stand."""
     is_same_code: bool = False
     """Whether this very code has written the journal, so that only the system messages of a model call may differ."""
+    is_rehearsal: bool = False
+    """Whether this replay only forecasts what the next attempt would do."""
 
 
 @dataclass(frozen=True)

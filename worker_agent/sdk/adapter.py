@@ -75,6 +75,11 @@ class Adapter:
         return self._replay.order.is_replaying
 
     @property
+    def is_rehearsal(self) -> bool:
+        """Whether this replay only forecasts the next attempt. It ends at an open wait, so make checks before that."""
+        return self.ctx._invocation.is_rehearsal
+
+    @property
     def is_serial(self) -> bool:
         """Whether the task is declared serial."""
         return self.ctx._inbox.is_serial

@@ -84,14 +84,11 @@ class WorkerApp(_message.Message):
     DIRECTORY_FIELD_NUMBER: _builtins.int
     INTERPRETER_FIELD_NUMBER: _builtins.int
     ENV_FILE_FIELD_NUMBER: _builtins.int
-    PYTHON_PATH_FIELD_NUMBER: _builtins.int
     SOURCE_ROOTS_FIELD_NUMBER: _builtins.int
     MAIN_FILE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     OUTDATED_ATTEMPTS_FIELD_NUMBER: _builtins.int
     HASH_SEED_FIELD_NUMBER: _builtins.int
-    USER_ID_FIELD_NUMBER: _builtins.int
-    GROUP_IDS_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """The worker's id."""
     app: _builtins.str
@@ -104,16 +101,12 @@ class WorkerApp(_message.Message):
     """The Python executable of its handler processes."""
     env_file: _builtins.str
     """The worker's --env-file; empty for none."""
-    python_path: _builtins.str
-    """The worker's PYTHONPATH; empty for none."""
     main_file: _builtins.str
     """The file of the app's module."""
     outdated_attempts: _builtins.int
     """The attempts that still run in the processes of earlier versions, including residents."""
     hash_seed: _builtins.int
     """The PYTHONHASHSEED of its handler processes, for a rehearsal. Only GetApp sets it, because progress is logged."""
-    user_id: _builtins.int
-    """The account that runs it; 0 on Windows."""
     @_builtins.property
     def source_roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The directories and files that the version was read from."""
@@ -121,10 +114,6 @@ class WorkerApp(_message.Message):
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The version's tasks and pipelines."""
-
-    @_builtins.property
-    def group_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """That account's groups, with the primary one first; empty on Windows."""
 
     def __init__(
         self,
@@ -135,18 +124,15 @@ class WorkerApp(_message.Message):
         directory: _builtins.str = ...,
         interpreter: _builtins.str = ...,
         env_file: _builtins.str = ...,
-        python_path: _builtins.str = ...,
         source_roots: _abc.Iterable[_builtins.str] | None = ...,
         main_file: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         outdated_attempts: _builtins.int = ...,
         hash_seed: _builtins.int = ...,
-        user_id: _builtins.int = ...,
-        group_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "directory", b"directory", "env_file", b"env_file", "group_ids", b"group_ids", "hash_seed", b"hash_seed", "interpreter", b"interpreter", "main_file", b"main_file", "names", b"names", "outdated_attempts", b"outdated_attempts", "python_path", b"python_path", "source_roots", b"source_roots", "user_id", b"user_id", "version", b"version", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "directory", b"directory", "env_file", b"env_file", "hash_seed", b"hash_seed", "interpreter", b"interpreter", "main_file", b"main_file", "names", b"names", "outdated_attempts", b"outdated_attempts", "source_roots", b"source_roots", "version", b"version", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

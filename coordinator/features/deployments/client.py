@@ -22,17 +22,18 @@ WORKER_TIMEOUT_S = 10.0
 class AsyncDeploymentsClient(Namespace):
     """`cluster.deployments`: the app of each worker. It needs an operator's certificate."""
 
-    async def get(self, worker_id: str) -> records.WorkerApp:
+    async def get(self, worker_id: str, *, address: str = "") -> records.WorkerApp:
         """Return what a worker runs, and where it loads that from. `app` is empty if it runs none.
 
         Args:
             worker_id: The worker's id.
+            address: Ask whichever worker listens at this "host:port", instead of at the address that it advertises.
 
         Raises:
             Refused: There is no such worker.
             Unreachable: The worker is not running.
         """
-        link = await self._connect(worker_id)
+        link = await self._connect(worker_id, address)
         with translate_rpc_errors(link.address):
             app = await AppServiceStub(link.channel).GetApp(app_pb2.GetAppRequest(), timeout=WORKER_TIMEOUT_S)
         return from_proto(records.WorkerApp, app)
@@ -66,14 +67,14 @@ class AsyncDeploymentsClient(Namespace):
             link.streams -= 1
             stream.cancel()
 
-    async def _connect(self, worker_id: str) -> WorkerLink:
+    async def _connect(self, worker_id: str, address: str = "") -> WorkerLink:
         request = cluster_pb2.ListNodesRequest()
         response = await self._masters.call(lambda link: link.cluster.ListNodes, request)
         for view in response.nodes:
             node = view.node
             if node.id == worker_id and node.state != types_pb2.NODE_STATE_LEFT:
                 links = self._connection.instances if node.is_stateless else self._workers
-                return await links.connect(node.grpc_address, WORKER_TIMEOUT_S)
+                return await links.connect(address or node.grpc_address, WORKER_TIMEOUT_S)
         raise Refused(RefusalReason.NOT_FOUND, f"there is no worker {worker_id[:100]!r}; see `clusterctl nodes list`")
 
 

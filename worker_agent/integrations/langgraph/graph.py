@@ -44,6 +44,7 @@ from worker_agent.integrations.langgraph.store import Store
 from worker_agent.integrations.langgraph.thread import Row
 from worker_agent.integrations.langgraph.transcript import ThreadEventBuilder, shown_call
 from worker_agent.integrations.langgraph.turns import turn_rows, without_summarized, without_superseded
+from worker_agent.integrations.langgraph.unfinished import check_resumable
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import block_on
@@ -251,6 +252,9 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                     yield chunk
             if not self.waits or not run.interrupts:
                 return
+            # A real attempt checks only with the answer, because one that withdraws the question needs no node.
+            if run.adapter.is_rehearsal:
+                check_resumable(run, self)
             config = _at_latest(config)
             input = Command(resume=await _ask(run, self.senders))
             asked_by = run.id

@@ -83,6 +83,14 @@ async def prepare(run: GraphRun, loop: Any) -> None:
     loop._first = complete_first
 
 
+def check_resumable(run: GraphRun, graph: Pregel[Any, Any, Any, Any]) -> None:
+    """Refuse now what `prepare` would refuse once a run's interrupts have their answers."""
+    is_still_open = run.thread.run is not None and run.thread.run.id == run.id
+    row = run.thread.latest.get("")
+    if is_still_open and row:
+        _check(run, graph.nodes, graph.channels, row)
+
+
 def refuse(run: GraphRun, difference: str) -> None:
     """Pause the task with NonDeterministic, because the graph no longer matches its stored thread."""
     found = Difference(summary=f"the LangGraph thread {difference}", advice="roll back, or restore it")

@@ -310,7 +310,6 @@ class Executor:
             directory=self._source.directory,
             interpreter=sys.executable,
             env_file=str(env_file.path) if env_file else "",
-            python_path=os.environ.get("PYTHONPATH", ""),
             source_roots=self._code.roots if self._code else (),
             main_file=self._code.main if self._code else "",
             names=[task.name for task in request.tasks] + [pipeline.name for pipeline in request.pipelines],

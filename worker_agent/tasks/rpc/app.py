@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
-import sys
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any, Protocol
@@ -41,9 +39,6 @@ class AppService(app_pb2_grpc.AppServiceServicer):
             return app_pb2.WorkerApp(worker_id=self._worker_id)
         app = self._app.describe_app()
         app.hash_seed = self._app.hash_seed
-        if sys.platform != "win32":
-            app.user_id = os.geteuid()
-            app.group_ids.extend([os.getegid(), *os.getgroups()])
         return app
 
     async def ReloadApp(

@@ -29,6 +29,7 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
 from coordinator.features.blobs.transfer import load_value
+from coordinator.features.deployments.rehearsal.reads import make_read
 from coordinator.features.tasks.cli.conversation import ReplyPrinter
 from coordinator.features.tasks.cli.run import Job
 from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
@@ -66,7 +67,7 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         if not task.attempts:
             raise InvalidRequest(f"task {task.id} has never run; see `clusterctl tasks show {task.id}`")
         attempt = max(task.attempts, key=lambda each: (each.outcome in FAILED_OUTCOMES, each.number))
-        stored = StoredTask(reader, cluster, task)
+        stored = StoredTask(task, lambda read: reader.call(make_read(cluster.task_router, task, read, job.timeout_s)))
         recording = _Recording(reader, cluster, stored, attempt)
         await recording.load()
         printer.note(f"replaying attempt {attempt.number} of {task.name}, which ran version {attempt.app_version}")

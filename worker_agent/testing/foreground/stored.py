@@ -14,10 +14,9 @@ from msgspec.structs import asdict
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.thread_pb2 import ThreadRange
-from coordinator.client import AsyncClusterClient
 from coordinator.features.blobs.transfer import load_value
+from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.tasks.children import Child
-from coordinator.features.threads.calls import ThreadCalls
 from worker_agent.runtime import requests
 from worker_agent.runtime.replay.inbox import STEP_NAME
 from worker_agent.runtime.requests import Invocation, JournalEntry, Runtime
@@ -48,15 +47,14 @@ class Reader(threading.Thread):
 class StoredTask:
     """A task's journal, thread and blobs. Its methods raise CoordinatorError."""
 
-    def __init__(self, reader: Reader, cluster: AsyncClusterClient, task: task_pb2.TaskInfo) -> None:
+    def __init__(self, task: task_pb2.TaskInfo, read: reads.TaskReader) -> None:
         self.task = task
         self.entries: list[JournalEntry] = []
         self.child_ids: dict[str, str] = {}
         """By the idempotency key with which the task has submitted each child."""
         self.uploads = MemoryBlobs()
         """What the replay has stored."""
-        self._reader = reader
-        self._router = cluster.task_router
+        self.read = read
 
     def invocation(self, attempt: int, patience_s: float) -> Invocation:
         """Return what a worker would give the handler."""
@@ -94,23 +92,23 @@ class StoredTask:
         entries: list[task_pb2.JournalEntry] = []
         while True:
             after = entries[-1].index if entries else 0
-            page = await self._reader.call(self._router.read_journal(self.task.id, log, after))
+            page = task_pb2.ReadJournalResponse.FromString(await self.read(reads.ReadJournal(log, after)))
             entries += page.entries
             if not page.entries or entries[-1].index >= page.count:
                 return entries
 
     async def read_thread(self, request: requests.ReadThread) -> str:
         """Answer a `ReadThread`."""
-        reading = ThreadCalls(self._router, self.task.user).read_range(ThreadRange(**asdict(request)))
-        page = await self._reader.call(reading)
-        return base64.b64encode(page.SerializeToString()).decode()
+        wanted = ThreadRange(**asdict(request))
+        page = await self.read(reads.ReadThread(wanted.SerializeToString()))
+        return base64.b64encode(page).decode()
 
     async def read_blob_part(self, request: requests.ReadBlobPart) -> str:
         """Answer a `ReadBlobPart`."""
         with suppress(KeyError):
             return base64.b64encode(await self.uploads.read_part(request.blob_id, request.index)).decode()
-        blobs = self._router.blobs(self.task.user if request.user is None else request.user)
-        data = await self._reader.call(blobs.read_part(request.blob_id, request.index))
+        user = self.task.user if request.user is None else request.user
+        data = await self.read(reads.ReadBlobPart(user, request.blob_id, request.index))
         return base64.b64encode(data).decode()
 
     async def taken_messages(self, request: requests.TakePending, runtime: Runtime) -> list[tuple[str, str]]:

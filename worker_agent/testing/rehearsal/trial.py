@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn, cast
 
-from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.api.v1.state_pb2 import ReadRequest, ReadResponse, ScanRequest, ScanResponse
+from coordinator.features.deployments.rehearsal import reads
 from coordinator.features.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
@@ -31,12 +30,11 @@ from worker_agent.runtime.requests import R, Request
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log
 from worker_agent.testing.foreground.stored import GRAPH_RUN_PREFIX, StoredTask
+from worker_agent.testing.rehearsal.command import ReadFailed
 
 BLOCKED_S = 0.01
 """After this long, a blocked replay asks to `Linger`, and the next trial starts. That decides nothing."""
 _HOOKS_DOUBT = "the cause may be that a startup hook could not run without effects; see --run-hooks"
-
-ReadUserState = Callable[[str, ReadRequest | ScanRequest], Awaitable[Any]]
 
 
 class _Stopped(BaseException):
@@ -48,7 +46,6 @@ class Trial:
 
     Args:
         stored: The task, with its journal loaded.
-        read_state: Sends a read of a user's state to the cluster.
         all_started: Set once every trial has started. Only then does a blocked replay use up its patience.
         may_enter_steps: Whether the kernel refuses the effects of an unfinished step that has recorded calls inside.
         have_hooks_run: Whether the app is in the state in which a worker would have it.
@@ -58,7 +55,6 @@ class Trial:
         self,
         stored: StoredTask,
         *,
-        read_state: ReadUserState,
         all_started: asyncio.Event,
         may_enter_steps: bool,
         have_hooks_run: bool,
@@ -68,7 +64,6 @@ class Trial:
         self.is_blocked: asyncio.Future[None] = self._loop.create_future()
         """Done once the handler has waited for an entry that it does not match."""
         self._stored = stored
-        self._read_state = read_state
         self._all_started = all_started
         self._may_enter_steps = may_enter_steps
         self._have_hooks_run = have_hooks_run
@@ -78,7 +73,7 @@ class Trial:
     async def run(self, runner: Runner) -> None:
         """Run the handler until there is a verdict. The runner's inspector must be this trial."""
         attempt = self._stored.task.attempts[-1].number + 1
-        invocation = self._stored.invocation(attempt, patience_s=BLOCKED_S)._replace(was_paused=True)
+        invocation = self._stored.invocation(attempt, patience_s=BLOCKED_S)._replace(was_paused=True, is_rehearsal=True)
         running = asyncio.current_task()
         assert running is not None
         self.verdict.add_done_callback(lambda _: running.cancel())
@@ -153,8 +148,8 @@ class Trial:
         if not self.verdict.done():
             try:
                 return cast(R, await self._serve(request))
-            except CoordinatorError as error:
-                self._decide("not_checked", reason=f"a read from the cluster failed with {type(error).__name__}")
+            except ReadFailed as error:
+                self._decide("not_checked", reason=f"a read from the cluster failed with {error}")
         raise _Stopped
 
     async def _serve(self, request: object) -> object:
@@ -202,4 +197,7 @@ class Trial:
         self._stop_and_unwind(f"it needs an answer that was not recorded ({type(request).__name__})")
 
     async def _send(self, request: ReadRequest | ScanRequest) -> Any:
-        return await self._read_state(self._stored.task.user, request)
+        serialized = request.SerializeToString()
+        if isinstance(request, ReadRequest):
+            return ReadResponse.FromString(await self._stored.read(reads.ReadState(serialized)))
+        return ScanResponse.FromString(await self._stored.read(reads.ScanState(serialized)))

@@ -10,23 +10,21 @@ import asyncio
 import tempfile
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from dataclasses import replace
-from pathlib import Path
+from functools import partial
 from typing import Any, NoReturn
 
-from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
-from coordinator.client import AsyncClusterClient
+from coordinator.api.v1.task_pb2 import TaskInfo
 from coordinator.common.config.sdk import CacheSettings, SandboxSettings
-from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.deployments.rehearsal.job import Verdict
+from coordinator.features.deployments.rehearsal.job import Job, Verdict
+from coordinator.features.deployments.rehearsal.reads import GetTask
 from coordinator.features.tasks import model
 from worker_agent.handler.runner import Runner
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.locations import locate_here
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sdk.app import App
-from worker_agent.testing.foreground.stored import Reader, StoredTask
+from worker_agent.testing.foreground.stored import StoredTask
+from worker_agent.testing.rehearsal.command import Command, ReadFailed
 from worker_agent.testing.rehearsal.trial import Trial
 
 LOADS_IN_FLIGHT_MAX = 16
@@ -68,23 +66,13 @@ async def _try_hook(hook: Callable[[], object]) -> bool:
 
 
 class Trials:
-    """Loads and replays tasks, and passes each one's verdict to `report`."""
+    """Loads and replays tasks, and passes each one's verdict to the command."""
 
-    def __init__(
-        self,
-        app: App,
-        *,
-        config: ClusterConfig,
-        reader: Reader,
-        cluster: AsyncClusterClient,
-        report: Callable[[Verdict], None],
-    ) -> None:
+    def __init__(self, app: App, job: Job, command: Command) -> None:
         self._app = app
-        # Without these settings, a handler has to ask for a sandbox or the cache, and its trial stops there.
-        self._config = replace(config, sandbox=SandboxSettings(), cache=CacheSettings())
-        self._reader = reader
-        self._cluster = cluster
-        self._report = report
+        self._job = job
+        self._command = command
+        self._report = command.answer
         self._in_flight = asyncio.Semaphore(LOADS_IN_FLIGHT_MAX)
         self._running: list[asyncio.Task[None]] = []
 
@@ -94,13 +82,14 @@ class Trials:
         return [stored for stored in loaded if stored]
 
     async def _load(self, task_id: str) -> StoredTask | None:
+        read = partial(self._command.read, task_id)
         try:
             async with self._in_flight:
-                task = await self._reader.call(self._cluster.task_router.get(task_id))
-                stored = StoredTask(self._reader, self._cluster, task)
+                task = TaskInfo.FromString(await read(GetTask()))
+                stored = StoredTask(task, read)
                 await stored.load()
-        except CoordinatorError as error:
-            reason = f"its journal cannot be read ({type(error).__name__})"
+        except ReadFailed as error:
+            reason = f"its journal cannot be read ({error})"
             self._report(Verdict(task_id=task_id, outcome="not_checked", reason=reason))
             return None
         handler = self._app.handlers.get(task.name)
@@ -121,7 +110,6 @@ class Trials:
         for stored in tasks:
             trial = Trial(
                 stored,
-                read_state=self._read_state,
                 all_started=all_started,
                 may_enter_steps=may_enter_steps,
                 have_hooks_run=have_hooks_run,
@@ -134,13 +122,18 @@ class Trials:
         await asyncio.gather(*(trial.verdict for trial in trials))
 
     def _start(self, trial: Trial) -> None:
-        settings = SdkSettings.from_config(self._config, Path(tempfile.mkdtemp()))
+        settings = SdkSettings(
+            cluster_name=self._job.cluster_name,
+            directory=tempfile.mkdtemp(),
+            llm=self._job.llm,
+            browser=self._job.browser,
+            workspace=self._job.workspace,
+            hash_seed=self._job.hash_seed,
+            # Without these settings, a handler has to ask for a sandbox or the cache, and its trial stops there.
+            cache=CacheSettings(),
+            sandbox=SandboxSettings(),
+        )
         context = copy_context()
         context.run(_on_effect.set, trial.stop_soon)
         trial.verdict.add_done_callback(lambda verdict: self._report(verdict.result()))
         self._running.append(asyncio.create_task(trial.run(Runner(self._app, settings, trial)), context=context))
-
-    async def _read_state(self, user: str, request: ReadRequest | ScanRequest) -> Any:
-        request.user = user
-        request.include_hidden = isinstance(request, ReadRequest)  # For the files of a workspace.
-        return await self._reader.call(self._cluster.task_router.calls.call(request, self._cluster.state.timeout_s))

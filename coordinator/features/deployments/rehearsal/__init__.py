@@ -3,8 +3,10 @@
 | Module | Purpose |
 | --- | --- |
 | `cli.py`, `before_reload.py` | `clusterctl rehearse`, and the first part of `clusterctl reload` |
-| `rehearse.py` | Lists the tasks, and starts the process that imports the app. **Start here** |
+| `rehearse.py` | Lists the tasks, and has them replayed. **Start here** |
+| `local_worker.py` | Decides whether a worker's code may run here, and as whom |
 | `sample.py` | Chooses the tasks |
-| `job.py` | What that process, `worker_agent.testing.rehearsal`, is given and answers |
+| `process.py` | Runs `worker_agent.testing.rehearsal`, which imports the app, and reads from the cluster for it |
+| `job.py`, `reads.py` | What that process is given, asks for and answers |
 | `report.py` | Counts its answers, and decides whether they refuse a deployment |
 """

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Sequence
-from pathlib import Path
+from contextlib import suppress
 
 from coordinator.api import records
-from coordinator.common.config.env_file import read_env_file
+from coordinator.common.config.addresses import split_address
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
-from coordinator.features.deployments.rehearsal.job import Account, AppCode
+from coordinator.common.rpc.admin import NodesClient
+from coordinator.features.deployments.client import DeploymentsClient
+from coordinator.features.deployments.rehearsal.job import AppCode
+from coordinator.features.deployments.rehearsal.local_worker import LocalWorker, find_local_workers
 from coordinator.features.deployments.rehearsal.rehearse import rehearse, take_sample
 from coordinator.features.deployments.rehearsal.report import report_text, report_to_plain
 
@@ -30,7 +31,7 @@ def rehearse_reload(session: Session, workers: Sequence[records.WorkerApp], *, m
         moves_running: Whether the reload moves running tasks to the new code at once.
 
     Raises:
-        DefiniteError: A task would pause, or the code is not on this machine.
+        DefiniteError: A task would pause, or none of an app's workers is on this machine.
     """
     workers_by_app: dict[str, list[records.WorkerApp]] = {}
     for worker in workers:
@@ -57,38 +58,48 @@ def _rehearse_app(session: Session, workers: Sequence[records.WorkerApp], *, mov
     chosen = take_sample(session, names=names)
     if not chosen.tasks and not chosen.warnings:
         return False
-    worker = next(filter(_is_on_this_machine, workers), None)
-    if worker is None:
-        raise _NotOnThisMachine(_advise(workers[0]))
+    worker, process = _find_on_this_machine(session, workers)
     session.say(f"rehearsing {worker.app} in {worker.directory} on this machine")
-    report = rehearse(session, _code_of(worker), chosen, hash_seed=worker.hash_seed, moves_running=moves_running)
+    code = AppCode(app=worker.app, directory=worker.directory, interpreter=worker.interpreter, env_file=worker.env_file)
+    report = rehearse(
+        session,
+        code,
+        chosen,
+        hash_seed=worker.hash_seed,
+        environment=process.environment,
+        account=process.account,
+        moves_running=moves_running,
+    )
     session.show_item({"rehearsal": report_to_plain(report)}, report_text(report))
     return report.is_refused
 
 
-def _is_on_this_machine(worker: records.WorkerApp) -> bool:
-    """Return whether this machine has the paths from which a worker loads its app."""
-    paths = [worker.directory, worker.interpreter, worker.env_file]
-    return all(os.path.exists(path) for path in paths if path)
+def _find_on_this_machine(
+    session: Session, workers: Sequence[records.WorkerApp]
+) -> tuple[records.WorkerApp, LocalWorker]:
+    """Return the app and the process of the first worker that runs here. Raises _NotOnThisMachine."""
+    addresses = {view.node.id: view.node.grpc_address for view in session.client(NodesClient).list().nodes}
+    ids_by_port: dict[int, set[str]] = {}
+    for worker in workers:
+        if worker.worker_id in addresses:
+            _, port = split_address(addresses[worker.worker_id])
+            ids_by_port.setdefault(port, set()).add(worker.worker_id)
+    for port, worker_ids in ids_by_port.items():
+        for process in find_local_workers(port):
+            # Ask that very process. The earlier answers came from wherever the workers' addresses led.
+            for worker_id in sorted(worker_ids):
+                with suppress(CoordinatorError):
+                    app = session.client(DeploymentsClient).get(worker_id, address=process.address)
+                    if app.worker_id in worker_ids:
+                        return app, process
+                    break
+    raise _NotOnThisMachine(_advise(workers[0]))
 
 
 def _advise(worker: records.WorkerApp) -> str:
     return (
-        f"no worker was reloaded, because the new code cannot be rehearsed here: {worker.worker_id} loads it from "
-        f"{worker.directory} with {worker.interpreter}, and this machine or account lacks its files. Run this command "
-        f"on a worker's machine. Or run `clusterctl rehearse {worker.app}` in a copy of the new code, and then "
+        f"no worker was reloaded, because the new code cannot be rehearsed here: {worker.worker_id} runs on another "
+        "machine, in another container or as another account. Run this command beside a worker, as its account or as "
+        f"root. Or run `clusterctl rehearse {worker.app}` in a copy of the new code, and then "
         "`clusterctl reload --force`"
-    )
-
-
-def _code_of(worker: records.WorkerApp) -> AppCode:
-    """Raises ConfigError if the worker's environment file cannot be read."""
-    variables = {"PYTHONPATH": worker.python_path}
-    if worker.env_file:
-        variables |= read_env_file(Path(worker.env_file))
-    account = None
-    if sys.platform != "win32" and os.geteuid() == 0 and worker.user_id:
-        account = Account(user_id=worker.user_id, group_ids=list(worker.group_ids))
-    return AppCode(
-        app=worker.app, directory=worker.directory, interpreter=worker.interpreter, variables=variables, account=account
     )

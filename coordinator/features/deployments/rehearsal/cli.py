@@ -50,7 +50,9 @@ def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
     hash_seed = _find_hash_seed(session)
     if hash_seed is None and chosen.tasks:
         chosen.warnings.append("tasks.hash_seed is unknown, so a set may have another order than in the workers")
-    report = rehearsal.rehearse(session, code, chosen, hash_seed=hash_seed or 0, runs_hooks=runs_hooks)
+    report = rehearsal.rehearse(
+        session, code, chosen, hash_seed=hash_seed or 0, environment=os.environ, runs_hooks=runs_hooks
+    )
     session.show(report_to_plain(report), lambda: report_text(report))
     if report.is_refused:
         raise click.exceptions.Exit(EXIT_WOULD_PAUSE)

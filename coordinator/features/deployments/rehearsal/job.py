@@ -1,7 +1,8 @@
 """The messages between the command and the process that imports the app.
 
-The process reads one `Job` from its standard input. It writes one `Answer` on each line of its standard output as soon
-as it has it, so that a handler which hangs or ends the process loses only the remaining ones.
+Each message is a line of JSON. The process reads a `Job` from its standard input, and then a `ReadResult` for each
+`ReadCall` that it has written. It writes each verdict as soon as it has it, so that a handler which hangs or ends the
+process loses only the remaining ones.
 """
 
 from __future__ import annotations
@@ -10,15 +11,9 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
+from coordinator.features.deployments.rehearsal.reads import Read
 from coordinator.features.tasks.differences import Difference
-
-
-class Account(msgspec.Struct, frozen=True):
-    """A user of the operating system."""
-
-    user_id: int
-    group_ids: list[int]
-    """The primary group comes first."""
 
 
 class AppCode(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,21 +23,18 @@ class AppCode(msgspec.Struct, frozen=True, kw_only=True):
     """As "module:attribute"."""
     directory: str
     interpreter: str
-    variables: dict[str, str] = {}
-    """They override the command's own environment."""
-    account: Account | None = None
-    """Who imports it, if the command runs as root."""
+    env_file: str = ""
+    """The process reads it, so that it needs the rights of the process's account."""
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """What to replay. The first four fields are those of a `ClusterLocator`."""
+    """What to replay. It has no credentials."""
 
-    config_path: str | None
-    addresses: tuple[str, ...]
-    certificate_directory: str | None
-    identity_name: str
-    timeout_s: float
-    """For each call to the cluster."""
+    cluster_name: str
+    llm: LlmSettings
+    browser: BrowserSettings
+    workspace: WorkspaceSettings
+    hash_seed: int
     code: AppCode
     task_ids: list[str]
     duration_s_max: float
@@ -65,9 +57,26 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):
-    """The app could not be imported, or the cluster's files could not be read."""
+    """The app could not be imported."""
 
     message: str
 
 
-Answer: TypeAlias = Verdict | Failure
+class ReadCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Asks the command to read from the cluster for one of the job's tasks."""
+
+    number: int
+    task_id: str
+    read: Read
+
+
+class ReadResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The command's reply to the `ReadCall` with this number."""
+
+    number: int
+    value: bytes = b""
+    error: str = ""
+    """The name of the error's class, if the read has failed."""
+
+
+Answer: TypeAlias = Verdict | Failure | ReadCall

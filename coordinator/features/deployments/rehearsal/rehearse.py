@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import tempfile
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import replace
 from typing import NamedTuple
-
-import msgspec
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskInfo
+from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.console.session import Session
-from coordinator.common.model.errors import ConfigError, DefiniteError, TaskNotFound
+from coordinator.common.model.errors import DefiniteError, Forbidden, TaskNotFound
 from coordinator.common.rpc.connection import Connection
-from coordinator.common.runtime.files import TEMPORARY_VARIABLES
 from coordinator.features.deployments.rehearsal import sample
-from coordinator.features.deployments.rehearsal.job import Answer, AppCode, Failure, Job, Verdict
+from coordinator.features.deployments.rehearsal.job import AppCode, Job, ReadCall, Verdict
+from coordinator.features.deployments.rehearsal.local_worker import Account
+from coordinator.features.deployments.rehearsal.process import run_process
+from coordinator.features.deployments.rehearsal.reads import Read, ReadBlobPart, make_read
 from coordinator.features.deployments.rehearsal.report import Report, add_verdicts
 from coordinator.features.tasks import model
 from coordinator.features.tasks.client import open_router
@@ -32,15 +30,9 @@ JOURNALS_PER_TASK = 4
 DURATION_S_PER_TASK = 0.075
 DURATION_S_MIN = 15
 """With the listing and the import, the default sample then leaves a reload well within 30 s."""
-IMPORT_S_MAX = 120
 LIST_S_MAX = 5
 """No further page of tasks is requested after this long."""
 CALLS_IN_FLIGHT_MAX = 32
-ERROR_CHARS_MAX = 2_000
-
-
-class CannotRehearse(ConfigError):
-    """The app could not be loaded here, so no task was replayed."""
 
 
 class Sample(NamedTuple):
@@ -60,6 +52,12 @@ class _Tasks:
 
     def take_sample(self, count: int, names: Collection[str]) -> Sample:
         return self._thread.run(self._take_sample(count, names))
+
+    def read(self, task: TaskInfo, read: Read, timeout_s: float) -> bytes:
+        """Make a replay's read, unless it is about another user. Raises CoordinatorError."""
+        if isinstance(read, ReadBlobPart) and read.user != task.user:
+            raise Forbidden("a rehearsal reads only the files of a task's own user")
+        return self._thread.run(make_read(self._router, task, read, timeout_s))
 
     def has_moved_on(self, task: TaskInfo) -> bool:
         """Return whether a task has finished, or has woken up, since it was listed."""
@@ -127,6 +125,8 @@ def rehearse(
     chosen: Sample,
     *,
     hash_seed: int,
+    environment: Mapping[str, str],
+    account: Account | None = None,
     runs_hooks: bool = False,
     moves_running: bool = False,
 ) -> Report:
@@ -137,25 +137,35 @@ def rehearse(
         code: What to import.
         chosen: From `take_sample`.
         hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
+        environment: The variables of the process that imports the app.
+        account: Who that process runs as, instead of this one's account.
         runs_hooks: Let the app's startup hooks have their effects.
         moves_running: Whether running tasks would change to the new code at once.
 
     Raises:
         CannotRehearse: The app could not be imported.
     """
+    config = session.load_config() or config_without_cluster()
     job = Job(
-        config_path=os.fspath(session.config_path) if session.config_path else None,
-        addresses=session.addresses,
-        certificate_directory=os.fspath(session.certificate_directory) if session.certificate_directory else None,
-        identity_name=session.identity_name,
-        timeout_s=session.timeout_s,
+        cluster_name=config.name,
+        llm=replace(config.llm, api_key="", api_key_file=""),
+        browser=config.browser,
+        workspace=config.workspace,
+        hash_seed=hash_seed,
         code=code,
         task_ids=[task.id for task in chosen.tasks],
         duration_s_max=max(DURATION_S_MIN, DURATION_S_PER_TASK * len(chosen.tasks)),
         runs_hooks=runs_hooks,
     )
-    verdicts = _run_process(job, hash_seed)
     tasks = session.client(_Tasks)
+    chosen_by_id = {task.id: task for task in chosen.tasks}
+
+    def read(call: ReadCall) -> bytes:
+        if call.task_id not in chosen_by_id:
+            raise Forbidden("a rehearsal reads only the tasks of its sample")
+        return tasks.read(chosen_by_id[call.task_id], call.read, session.timeout_s)
+
+    verdicts = run_process(job, read, environment=environment, account=account)
     for task in chosen.tasks:
         verdict = verdicts.get(task.id)
         if verdict is None:
@@ -168,53 +178,3 @@ def rehearse(
     report = Report(under_way=chosen.under_way, warnings=list(chosen.warnings))
     add_verdicts(report, chosen.tasks, verdicts, moves_running=moves_running)
     return report
-
-
-def _run_process(job: Job, hash_seed: int) -> dict[str, Verdict]:
-    """Return the verdicts that the process has reached, by task id. Raises CannotRehearse."""
-    # Whatever it stores of a user, such as a workspace, is removed however it ends.
-    with (
-        tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch,
-        tempfile.TemporaryFile() as answers,
-        tempfile.TemporaryFile() as errors,
-    ):
-        # The app's other variables are set later, because they could lead the process to another cluster.
-        environment = os.environ | dict.fromkeys(TEMPORARY_VARIABLES, scratch) | {"PYTHONHASHSEED": str(hash_seed)}
-        if "PYTHONPATH" in job.code.variables:
-            entries = filter(None, job.code.variables["PYTHONPATH"].split(os.pathsep))
-            environment["PYTHONPATH"] = os.pathsep.join(str(Path(job.code.directory, each)) for each in entries)
-        command = [job.code.interpreter, "-P", "-m", "worker_agent.testing.rehearsal"]
-        try:
-            process = subprocess.run(
-                command,
-                input=msgspec.json.encode(job),
-                stdout=answers,
-                stderr=errors,
-                env=environment,
-                timeout=IMPORT_S_MAX + job.duration_s_max,
-                check=False,
-            )
-            ending = f"exited with status {process.returncode}" if process.returncode else ""
-        except subprocess.TimeoutExpired as error:
-            ending = f"did not finish within {error.timeout:.0f} s"
-        except OSError as error:
-            raise CannotRehearse([f"cannot start {job.code.interpreter}: {error.strerror}"]) from None
-        answers.seek(0)
-        errors.seek(0)
-        verdicts = _decode_answers(answers.read())
-        if ending and not verdicts:
-            # The process closes this stream before it runs a handler, so it has no user's values.
-            output = errors.read().decode(errors="replace")[-ERROR_CHARS_MAX:]
-            raise CannotRehearse([f"the process that imports {job.code.app} {ending}", *output.splitlines()])
-    return verdicts
-
-
-def _decode_answers(output: bytes) -> dict[str, Verdict]:
-    verdicts = {}
-    complete_lines = output.split(b"\n")[:-1]
-    for line in complete_lines:
-        answer: Answer = msgspec.json.decode(line, type=Answer)
-        if isinstance(answer, Failure):
-            raise CannotRehearse([answer.message])
-        verdicts[answer.task_id] = answer
-    return verdicts

@@ -198,3 +198,43 @@ def test_an_app_that_cannot_be_imported_is_an_error(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "broken.py").write_text("import missing_library\n")
     assert "broken.py:1: ModuleNotFoundError" in clusterctl(site.cluster, "rehearse broken:app", 1)
+
+
+GRAPH_APP = """
+from typing import TypedDict
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+from worker_agent import App
+from worker_agent.integrations.langgraph import durable
+
+class State(TypedDict):
+    answer: str
+
+builder = StateGraph(State).add_edge(START, "review")
+builder.add_sequence([(name, lambda state: {"answer": interrupt("Go on?")}) for name in ("review", "pay")])
+graph = durable(builder.compile())
+app = App()
+
+@app.task
+async def refund() -> None:
+    await graph.ainvoke({"answer": ""})
+"""
+
+
+def test_a_renamed_node_refuses_only_while_its_interrupt_is_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One task waits in the node. The other has left it, and waits in the next one."""
+    (tmp_path / "refunds.py").write_text(GRAPH_APP)
+    (tmp_path / "renamed.py").write_text(GRAPH_APP.replace('"review"', '"check"'))
+    with app_cluster(tmp_path, "refunds:app", workers=1, stop_grace_s=0.1) as cluster:
+        inside, past = (cluster.client().tasks.submit("refund", user=user) for user in ("ann", "bob"))
+        wait_until(lambda: inside.get().wait.signals and past.get().wait.signals, "both ask")
+        (first,) = past.get().wait.signals
+        past.signal(first, "yes")
+        wait_until(lambda: set(past.get().wait.signals) - {first}, "it asks again")
+        monkeypatch.chdir(tmp_path)
+        report = json.loads(clusterctl(cluster, "rehearse renamed:app -o json", EXIT_WOULD_PAUSE))
+    (pause,) = report["would_pause"]
+    assert (pause["example"], pause["count"], report["would_continue"]) == (inside.id, 1, 1)
+    assert "continues at 'review'" in pause["difference"]["summary"]

@@ -22,6 +22,7 @@ from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from tests.support import apps
+from tests.support.access import clusterctl
 from tests.support.app_cluster import wait_for_instances
 from tests.support.cluster import Cluster, unique_name
 from tests.support.forking import run_clusterctl
@@ -311,13 +312,16 @@ def test_a_reload_that_would_pause_a_task_is_refused_unless_it_is_forced(site: S
 
 
 @pytest.mark.full
-def test_a_reload_says_what_to_do_if_it_lacks_the_code_for_a_rehearsal(site: Site) -> None:
+def test_a_reload_runs_nothing_for_a_worker_that_is_not_local(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That all of its paths exist here does not make it local."""
     task = site.client.tasks.submit("order")
     wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
-    site.is_original = False
-    site.current.unlink()
-    status, said = site.reload()
-    assert (status, "clusterctl rehearse shop:app" in said, "reload --force" in said) == (1, True, True), said
+    imported = site.new_gate()
+    site.write(SOURCE + f"\nopen({str(imported)!r}, 'w').close()")
+    monkeypatch.setattr(psutil, "process_iter", list)  # What another machine would see of it.
+    said = clusterctl(site.cluster, "reload", 1)
+    assert not imported.exists()
+    assert ("clusterctl rehearse shop:app" in said, "reload --force" in said) == (True, True), said
     task.cancel()
 
 

@@ -1,0 +1,157 @@
+"""Run the process that imports the app, and make its reads from the cluster.
+
+What it executes may have been named by a compromised worker. So it has that worker's account from its start, and gets
+neither this command's key, nor its variables, nor its terminal.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+import msgspec
+
+from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime.files import TEMPORARY_VARIABLES
+from coordinator.features.deployments.rehearsal.job import Answer, Failure, Job, ReadCall, ReadResult, Verdict
+from coordinator.features.deployments.rehearsal.local_worker import Account
+
+IMPORT_S_MAX = 120
+DRAIN_S_MAX = 10
+"""A program that the app has left behind may keep the output open after the process has ended."""
+READS_IN_FLIGHT_MAX = 16
+ERROR_CHARS_MAX = 2_000
+
+
+class CannotRehearse(ConfigError):
+    """The app could not be loaded here, so no task was replayed."""
+
+
+def run_process(
+    job: Job, read: Callable[[ReadCall], bytes], *, environment: Mapping[str, str], account: Account | None
+) -> dict[str, Verdict]:
+    """Return the verdicts that the process has reached, by task id.
+
+    Args:
+        job: What it does.
+        read: Makes one of its reads, on any thread. It may raise CoordinatorError.
+        environment: Its variables.
+        account: Who it runs as; None for this process's account.
+
+    Raises:
+        CannotRehearse: The app could not be imported.
+    """
+    # Whatever it stores of a user, such as a workspace, is removed however it ends.
+    with tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch, tempfile.TemporaryFile() as errors:
+        try:
+            process = _start(job, environment=environment, account=account, scratch=scratch, errors=errors)
+        except OSError as error:
+            raise CannotRehearse([f"cannot start {job.code.interpreter}: {error.strerror}"]) from None
+        conversation = _Conversation(process, job, read)
+        try:
+            conversation.start()
+            status = process.wait(IMPORT_S_MAX + job.duration_s_max)
+            ending = f"exited with status {status}" if status else ""
+        except subprocess.TimeoutExpired as error:
+            ending = f"did not finish within {error.timeout:.0f} s"
+        finally:
+            _kill(process)
+        conversation.join(DRAIN_S_MAX)
+        if conversation.failure:
+            raise CannotRehearse([conversation.failure])
+        if ending and not conversation.verdicts:
+            # The process closes this stream before it runs a handler, so it has no user's values.
+            errors.seek(0)
+            output = errors.read().decode(errors="replace")[-ERROR_CHARS_MAX:]
+            raise CannotRehearse([f"the process that imports {job.code.app} {ending}", *output.splitlines()])
+    return dict(conversation.verdicts)
+
+
+def _start(
+    job: Job, *, environment: Mapping[str, str], account: Account | None, scratch: str, errors: IO[bytes]
+) -> subprocess.Popen[bytes]:
+    variables = {**environment, **dict.fromkeys(TEMPORARY_VARIABLES, scratch), "PYTHONHASHSEED": str(job.hash_seed)}
+    if "PYTHONPATH" in variables:
+        entries = filter(None, variables["PYTHONPATH"].split(os.pathsep))
+        variables["PYTHONPATH"] = os.pathsep.join(str(Path(job.code.directory, each)) for each in entries)
+    if account and sys.platform != "win32":
+        os.chown(scratch, account.user_id, account.group_id)
+    return subprocess.Popen(
+        [job.code.interpreter, "-P", "-m", "worker_agent.testing.rehearsal"],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=errors,
+        # It enters the app's directory itself, because `cwd` is entered with this process's rights.
+        cwd=scratch,
+        env=variables,
+        start_new_session=True,
+        user=account.user_id if account else None,
+        group=account.group_id if account else None,
+        extra_groups=account.group_ids if account else None,
+    )
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    """End the process, and the programs that the app has started."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            os.killpg(process.pid, signal.SIGKILL)
+    process.kill()
+    process.wait()
+
+
+class _Conversation(threading.Thread):
+    """Sends the job, and handles what the process writes until it ends."""
+
+    def __init__(self, process: subprocess.Popen[bytes], job: Job, read: Callable[[ReadCall], bytes]) -> None:
+        super().__init__(daemon=True)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self.verdicts: dict[str, Verdict] = {}
+        self.failure = ""
+        self._input = process.stdin
+        self._output = process.stdout
+        self._job = job
+        self._read = read
+
+    def run(self) -> None:
+        self._send(self._job)
+        with self._output, ThreadPoolExecutor(READS_IN_FLIGHT_MAX) as readers:
+            for line in self._output:
+                if not line.endswith(b"\n"):  # The process was ended in the middle of it.
+                    break
+                try:
+                    answer: Answer = msgspec.json.decode(line, type=Answer)
+                except msgspec.DecodeError:
+                    answer = Failure(f"{self._job.code.interpreter} has another release of this package")
+                match answer:
+                    case ReadCall():
+                        readers.submit(self._serve, answer)
+                    case Verdict():
+                        self.verdicts[answer.task_id] = answer
+                    case Failure():
+                        self.failure = answer.message
+        with suppress(OSError):
+            self._input.close()
+
+    def _serve(self, call: ReadCall) -> None:
+        try:
+            result = ReadResult(number=call.number, value=self._read(call))
+        except CoordinatorError as error:
+            result = ReadResult(number=call.number, error=type(error).__name__)
+        self._send(result)
+
+    def _send(self, message: Job | ReadResult) -> None:
+        # A buffered file keeps the writes of several threads apart.
+        with suppress(OSError):  # The process has ended, and its status says why.
+            self._input.write(msgspec.json.encode(message) + b"\n")
+            self._input.flush()
