@@ -426,6 +426,8 @@ class Catalog(Record, proto="catalog.Catalog"):
     """Every pool that has been registered, sorted."""
     loops: Mapping[str, Loop] = field(default_factory=dict)
     """The cron jobs that fan out and are not paused, by task."""
+    is_on_hold: bool = False
+    """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -448,6 +450,8 @@ class Settings(Record, proto="types.Settings"):
     """If set, `replicas` and `min_in_sync` follow the number of workers, up to this many replicas."""
     min_in_sync: int = 0
     """In-sync replicas that a write needs. A worker's own `state.min_in_sync` applies if it is higher."""
+    is_on_hold: bool = False
+    """True from a restore until `clusterctl resume`. The cluster then runs nothing and sends nothing."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

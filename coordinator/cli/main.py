@@ -34,6 +34,7 @@ COMMANDS = (
     ),
     CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create or verify a backup."),
     CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),
+    CliCommand("resume", "coordinator.cli.backup.commands:resume", "Let a restored cluster start to work."),
     CliCommand("init", "coordinator.cli.init:init", "Create the files for a new production cluster."),
     CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
@@ -53,7 +54,7 @@ SECTIONS = {
     ),
     "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
     "Monitoring": ("doctor", "health", "events", "alerts", "metrics"),
-    "Machines and shards": ("nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "wait"),
+    "Machines and shards": ("nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait"),
     "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),
 }  # fmt: skip
 """The order of `clusterctl --help`."""

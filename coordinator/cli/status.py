@@ -36,7 +36,9 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
     jobs = f"{response.jobs}, {response.launches_in_progress} launches in progress"
     if response.jobs_without_owner:
         jobs += f"; {response.jobs_without_owner} without an owner"
-    if response.settings.cron_paused:
+    if response.settings.is_on_hold:
+        jobs += "; on hold"
+    elif response.settings.cron_paused:
         jobs += "; schedules are paused"
     moves = f"{response.moves} in progress" + ("; rebalancing is paused" if response.settings.rebalance_paused else "")
     pairs = [

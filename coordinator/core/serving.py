@@ -23,6 +23,7 @@ from coordinator.core.machine.state import State, Transition
 
 T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
+HOLD_POLL_S = 0.5
 
 
 class Problem(NamedTuple):
@@ -113,6 +114,15 @@ def require_leader(master: Master) -> None:
     if master.leader_id != master.self_id:
         address = next((each.grpc_address for each in master.config.masters if each.id == master.leader_id), "")
         raise NotLeader(f"{master.self_id} is not the leader", master.leader_id, address)
+
+
+async def wait_out_hold(master: Master) -> None:
+    """Return once the cluster is not on hold. Only a restore starts a hold, so a leader's task waits just once."""
+    while True:
+        state = await master.read(cluster_pb2.CONSISTENCY_STALE, None)
+        if not state.settings.is_on_hold:
+            return
+        await asyncio.sleep(HOLD_POLL_S)
 
 
 @dataclass(frozen=True)

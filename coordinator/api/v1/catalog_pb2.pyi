@@ -577,6 +577,9 @@ class Catalog(_message.Message):
     INSTANCES_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     LOOPS_FIELD_NUMBER: _builtins.int
+    IS_ON_HOLD_FIELD_NUMBER: _builtins.int
+    is_on_hold: _builtins.bool
+    """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
     @_builtins.property
     def tasks(self) -> _containers.MessageMap[_builtins.str, Global___TaskDefinition]:
         """By name."""
@@ -605,10 +608,11 @@ class Catalog(_message.Message):
         instances: _abc.Mapping[_builtins.str, Global___AppInstance] | None = ...,
         pools: _abc.Iterable[_builtins.str] | None = ...,
         loops: _abc.Mapping[_builtins.str, Global___Loop] | None = ...,
+        is_on_hold: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1470,6 +1470,7 @@ class ChangeSettingsRequest(_message.Message):
     COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     LAUNCHES_KEPT_FIELD_NUMBER: _builtins.int
     LAUNCHES_KEPT_S_FIELD_NUMBER: _builtins.int
+    ENDS_HOLD_FIELD_NUMBER: _builtins.int
     rebalance_paused: _builtins.bool
     """Pauses or resumes rebalancing."""
     cron_paused: _builtins.bool
@@ -1484,6 +1485,8 @@ class ChangeSettingsRequest(_message.Message):
     """Number of launches retained per job."""
     launches_kept_s: _builtins.float
     """Retention time of launches."""
+    ends_hold: _builtins.bool
+    """Ends the hold of a restored cluster. Only a restore starts one."""
     def __init__(
         self,
         *,
@@ -1494,10 +1497,11 @@ class ChangeSettingsRequest(_message.Message):
         copy_bytes_per_s: _builtins.int | None = ...,
         launches_kept: _builtins.int | None = ...,
         launches_kept_s: _builtins.float | None = ...,
+        ends_hold: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_s", b"_copy_bytes_per_s", "_cron_paused", b"_cron_paused", "_launches_kept", b"_launches_kept", "_launches_kept_s", b"_launches_kept_s", "_rebalance_paused", b"_rebalance_paused", "_replicas", b"_replicas", "copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_s", b"_copy_bytes_per_s", "_cron_paused", b"_cron_paused", "_launches_kept", b"_launches_kept", "_launches_kept_s", b"_launches_kept_s", "_rebalance_paused", b"_rebalance_paused", "_replicas", b"_replicas", "copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_copy_bytes_per_s", b"_copy_bytes_per_s", "_cron_paused", b"_cron_paused", "_launches_kept", b"_launches_kept", "_launches_kept_s", b"_launches_kept_s", "_rebalance_paused", b"_rebalance_paused", "_replicas", b"_replicas", "copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "ends_hold", b"ends_hold", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__copy_bytes_per_s: _TypeAlias = _typing.Literal["copy_bytes_per_s"]  # noqa: Y015
     _WhichOneofArgType__copy_bytes_per_s: _TypeAlias = _typing.Literal["_copy_bytes_per_s", b"_copy_bytes_per_s"]  # noqa: Y015

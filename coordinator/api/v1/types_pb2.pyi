@@ -1131,6 +1131,7 @@ class Settings(_message.Message):
     COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     REPLICAS_MAX_FIELD_NUMBER: _builtins.int
     MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
+    IS_ON_HOLD_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of replicas per shard."""
     rebalance_paused: _builtins.bool
@@ -1147,6 +1148,8 @@ class Settings(_message.Message):
     """If set, `replicas` and `min_in_sync` follow the number of workers, up to this many replicas."""
     min_in_sync: _builtins.int
     """In-sync replicas that a write needs. A worker's own `state.min_in_sync` applies if it is higher."""
+    is_on_hold: _builtins.bool
+    """True from a restore until `clusterctl resume`. The cluster then runs nothing and sends nothing."""
     def __init__(
         self,
         *,
@@ -1158,10 +1161,11 @@ class Settings(_message.Message):
         copy_bytes_per_s: _builtins.int = ...,
         replicas_max: _builtins.int = ...,
         min_in_sync: _builtins.int = ...,
+        is_on_hold: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "min_in_sync", b"min_in_sync", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas", "replicas_max", b"replicas_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "cron_paused", b"cron_paused", "is_on_hold", b"is_on_hold", "launches_kept", b"launches_kept", "launches_kept_s", b"launches_kept_s", "min_in_sync", b"min_in_sync", "rebalance_paused", b"rebalance_paused", "replicas", b"replicas", "replicas_max", b"replicas_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

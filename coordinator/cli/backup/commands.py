@@ -1,4 +1,4 @@
-"""The `clusterctl backup` and `clusterctl restore` commands."""
+"""The `clusterctl backup`, `clusterctl restore` and `clusterctl resume` commands."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ from coordinator.core.raft.storage.restore import require_empty, restore_data_di
 from coordinator.features.cron.machine.tables import JOBS
 
 FILE = click.Path(dir_okay=False, path_type=Path)
+HOLD_NOTE = "The restored cluster is on hold: it runs nothing and sends nothing until you resume it."
 
 
 def _summary(file: BackupFile) -> list[tuple[str, str]]:
@@ -137,8 +138,8 @@ def recover_here(
     """Restore the newest scheduled backup in LOCATION onto this machine, into the empty DIRECTORY.
 
     LOCATION is the old cluster's backup.url, or one file from there. The result is a stopped cluster of one master and
-    one worker, with the old one's data, settings, tokens and CA. Writes made after the backup are lost. Cron is paused
-    until `clusterctl cron resume --all`.
+    one worker, with the old one's data, settings, tokens and CA. Writes made after the backup are lost. It runs nothing
+    and sends nothing until `clusterctl resume`.
 
     \b
     Examples:
@@ -156,7 +157,8 @@ def recover_here(
         f"restored {source.users} users from {source.path.name}, taken {taken}",
         *([] if ca else ["Without --ca, nothing shows who wrote this backup."]),
         f"next: clusterctl serve --dir {directory} --host ADDRESS --app MODULE:APP",
-        f"then, unless this is a trial: clusterctl --config {config} cron resume --all",
+        HOLD_NOTE,
+        _resume_step(config),
     )
     session.show({"file": source.path.name, "users": source.users, "config": str(config)}, lambda: text)
 
@@ -184,7 +186,6 @@ def _show(session: Session, result: BackupFile) -> None:
 @click.option("--all", "is_all", is_flag=True, help="Create the directories of all masters.")
 @click.option("--cluster-id", default="", metavar="ID", help="The ID printed when the first master was restored.")
 @click.option("--into", type=click.Path(path_type=Path), help="Write here instead of the configured data_directory.")
-@click.option("--pause-cron", is_flag=True, help="Start with all jobs paused and all unfinished launches ended.")
 @click.option("--user-state", is_flag=True, help="Take user state from FILE instead of the old workers' disks.")
 @click.option("--load", "is_load", is_flag=True, help="Load user state into the running cluster, or resume loading.")
 @pass_session
@@ -197,7 +198,6 @@ def restore(
     is_all: bool,
     cluster_id: str,
     into: Path | None,
-    pause_cron: bool,
     user_state: bool,
     is_load: bool,
 ) -> None:
@@ -212,7 +212,7 @@ def restore(
     With --user-state the cluster starts without workers. Start the masters and any number of workers, then run
     `restore FILE --load`. Shards refuse reads and writes until they are loaded. Writes made after the backup are lost.
 
-    Cron may repeat launches made after the backup. With --pause-cron nothing runs before `cron resume --all`.
+    Either way the new cluster is on hold: it runs nothing and sends nothing until `clusterctl resume`.
 
     \b
     Examples:
@@ -224,7 +224,7 @@ def restore(
     """
     session.config_path = config_path or session.config_path
     if is_load:
-        if master_ids or is_all or cluster_id or into or pause_cron or user_state:
+        if master_ids or is_all or cluster_id or into or user_state:
             raise click.UsageError("--load is a separate step and takes only FILE, --identity and --config")
         _load(session, file, identity_path)
         return
@@ -244,7 +244,7 @@ def restore(
         source.require_user_state()
     elif source.skipped_note:
         raise InvalidRequest(f"{file} is from an earlier version, whose workers' disks are unusable; add --user-state")
-    options = RestoreOptions(pause_cron=pause_cron, user_state=user_state)
+    options = RestoreOptions(user_state=user_state)
     cluster_id = cluster_id or restored_id(source.masters, make_nonce(time.time(), secrets.token_bytes()), options)
     check_restored_id(source.masters, cluster_id, options)
     state = restored_state(source.masters, cluster_id, options)
@@ -270,11 +270,36 @@ def restore(
 
 
 def _load(session: Session, file: Path, identity_path: Path | None) -> None:
+    client = session.client(ClusterClient)
     with Progress() as progress:
         source = read_backup(file, progress.update, identity_path)
-        shards, keys = load_user_state(session.client(ClusterClient), source, progress.update)
+        shards, keys = load_user_state(client, source, progress.update)
     text = "; ".join(filter(None, [f"loaded {keys} keys into {shards} shards", source.skipped_note]))
-    session.show({"shards": shards, "keys": keys, "skipped_tasks": source.skipped_tasks}, lambda: paragraph(text))
+    lines = [paragraph(text)]
+    if client.status().settings.is_on_hold:
+        lines += [HOLD_NOTE, _resume_step(session.config_path)]
+    session.show({"shards": shards, "keys": keys, "skipped_tasks": source.skipped_tasks}, lambda: join_lines(*lines))
+
+
+@click.command(cls=Command)
+@pass_session
+def resume(session: Session) -> None:
+    """End the hold of a restored cluster, so that it starts to work.
+
+    Until then it runs no task, schedule or cron job, delivers no message or alert, consumes no source, starts or stops
+    no instance, and takes no scheduled backup. Stop the original cluster first, or both will do all of this.
+
+    Whatever was paused or suspended in the backup stays so. This command cannot be undone.
+
+    \b
+    Example:
+      clusterctl resume
+    """
+    client = session.client(ClusterClient)
+    was_on_hold = client.status().settings.is_on_hold
+    client.change_settings(ends_hold=True)
+    text = "the hold has ended, and the cluster starts to work" if was_on_hold else "the cluster is not on hold"
+    session.show({"was_on_hold": was_on_hold}, lambda: text)
 
 
 def _next_steps(
@@ -300,4 +325,9 @@ def _next_steps(
         note = "user state was not restored; the old workers' disks are needed."
         if source.sections:
             note += " If they are lost, delete the new directories and restore again with --user-state."
-    return [*lines, paragraph(note, "note: ")]
+    return [*lines, HOLD_NOTE, _resume_step(config), paragraph(note, "note: ")]
+
+
+def _resume_step(config: Path | None) -> str:
+    config_flag = f" --config {config}" if config else ""
+    return f"then, unless this is a trial: clusterctl{config_flag} resume"

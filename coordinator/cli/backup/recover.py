@@ -1,7 +1,7 @@
 """Build a cluster of one master and one worker from a scheduled backup, in an empty directory.
 
 Only a running cluster can load user state. So the daemons run for that time, without the parts of the configuration
-that would reach out: the app, sources, provisioners, alerts and backups. Cron is paused, and stays so.
+that would reach out: the app, sources, provisioners, alerts and backups. The cluster is on hold, and stays so.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from coordinator.dev.machine import Machine
 from coordinator.features.backups.location import Location, is_postdated
 
 NAMES_SHOWN = 7
-OPTIONS = RestoreOptions(pause_cron=True, user_state=True)
+OPTIONS = RestoreOptions(user_state=True)
 
 
 def recover(

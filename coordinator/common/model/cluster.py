@@ -6,6 +6,9 @@ from dataclasses import dataclass
 
 from coordinator.common.model.clock import WallMs
 
+ON_HOLD = "the cluster is on hold after a restore; `clusterctl resume` ends the hold"
+"""Why something does not run while `ClusterSettings.is_on_hold`."""
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
@@ -19,6 +22,12 @@ class ClusterSettings:
     copy_bytes_per_s: int = 0
     replicas_max: int = 0
     min_in_sync: int = 0
+    is_on_hold: bool = False
+
+    @property
+    def is_cron_stopped(self) -> bool:
+        """Whether no cron job launches on its schedule, because of the operator's pause or a restore's hold."""
+        return self.cron_paused or self.is_on_hold
 
 
 @dataclass(frozen=True, slots=True)

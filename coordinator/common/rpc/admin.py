@@ -462,6 +462,7 @@ class AsyncAdminClient(Namespace):
         copy_bytes_per_s: int | None = None,
         launches_kept: int | None = None,
         launches_kept_s: float | None = None,
+        ends_hold: bool = False,
         request_id: str = "",
     ) -> records.ChangeSettingsResponse:
         """Change the given cluster settings and return all of them.
@@ -473,6 +474,7 @@ class AsyncAdminClient(Namespace):
             copy_bytes_per_s: Each worker's rate limit for sending shard copies; 0 for none.
             launches_kept: How many launches to keep per cron job.
             launches_kept_s: How long to keep them, in seconds.
+            ends_hold: Let a restored cluster start to work, as `clusterctl resume` does.
             request_id: Makes your own retry apply at most once. Generated if empty.
         """
         request = cluster_pb2.ChangeSettingsRequest(
@@ -482,6 +484,7 @@ class AsyncAdminClient(Namespace):
             copy_bytes_per_s=copy_bytes_per_s,
             launches_kept=launches_kept,
             launches_kept_s=launches_kept_s,
+            ends_hold=ends_hold,
             request_id=request_id or new_request_id(),
         )
         response = await self._masters.call(lambda link: link.cluster.ChangeSettings, request)

@@ -16,8 +16,12 @@ A restored cluster must never be mistaken for the original, or for another resto
 4. Workers may have served an earlier restore, which the backup knows nothing about. Epochs therefore start from the
    time in the cluster ID, and new shard IDs from a checksum of it.
 
-The list of masters is dropped. Launches committed after the backup are unknown, so catch-up may repeat them,
-and unfinished launches continue. With `pause_cron`, unfinished launches end and times before the resume are skipped.
+The list of masters is dropped.
+
+The original may still be running, so a restored cluster starts on hold (`ClusterSettings.is_on_hold`). It serves its
+data and accepts tasks, but does nothing by itself until `clusterctl resume`. Workers learn that from the catalog,
+which they need before they own a task. Launches committed after the backup are unknown, so unfinished launches end,
+and the times before the end of the hold are skipped.
 """
 
 from __future__ import annotations
@@ -27,7 +31,6 @@ import struct
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from itertools import product
 
 from google.protobuf.message import DecodeError
 from immutables import Map
@@ -75,14 +78,13 @@ class Backup:
 class RestoreOptions:
     """Choices that affect the restored state, so they must be the same for every master."""
 
-    pause_cron: bool = False
     user_state: bool = False
     """Forget the old workers and wait for the backup's user state to be loaded."""
 
     @property
     def flags(self) -> list[str]:
         """The equivalent flags of `clusterctl restore`."""
-        return ["--pause-cron"] * self.pause_cron + ["--user-state"] * self.user_state
+        return ["--user-state"] if self.user_state else []
 
 
 DEFAULT_OPTIONS = RestoreOptions()
@@ -140,7 +142,7 @@ def restored_id(backup: Backup, nonce: str, options: RestoreOptions = DEFAULT_OP
 def check_restored_id(backup: Backup, cluster_id: str, options: RestoreOptions = DEFAULT_OPTIONS) -> None:
     """Raise InvalidRequest unless `cluster_id` came from restoring this backup with these options."""
     nonce = cluster_id[:NONCE_DIGITS]
-    candidates = (RestoreOptions(*values) for values in product((False, True), repeat=2))
+    candidates = (RestoreOptions(user_state=False), RestoreOptions(user_state=True))
     used = next((candidate for candidate in candidates if restored_id(backup, nonce, candidate) == cluster_id), None)
     if used is None or set(nonce) - set("0123456789abcdef"):
         raise InvalidRequest(
@@ -148,8 +150,8 @@ def check_restored_id(backup: Backup, cluster_id: str, options: RestoreOptions =
             "the first restore printed"
         )
     if used != options:
-        flags = " ".join(used.flags) or "neither --pause-cron nor --user-state"
-        raise InvalidRequest(f"cluster id {cluster_id} was created with {flags}; restore every master the same way")
+        way = "with --user-state" if used.user_state else "without --user-state"
+        raise InvalidRequest(f"cluster id {cluster_id} was created {way}; restore every master the same way")
 
 
 def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DEFAULT_OPTIONS) -> State:
@@ -165,6 +167,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
         index=state.index + INDEX_LEAP,
         shards=Map(shards),
         shard_index=build_index(shards.values()),
+        settings=replace(state.settings, is_on_hold=True),
         masters=Map(),
         members=(),
         next_shard_id=state.next_shard_id + ID_LEAP + zlib.crc32(cluster_id.encode()),
@@ -172,8 +175,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
     )
     draft = Draft(restored, restored.index, restored.time_ms, "restore")
     for part in machine_parts():
-        if options.pause_cron:
-            part.pause_after_restore(draft)
+        part.on_restore(draft)
         if options.user_state:
             part.forget_workers(draft)
     restored = draft.finish()

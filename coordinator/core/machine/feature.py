@@ -31,8 +31,8 @@ class MachinePart:
     """Runs in the command that deletes a worker."""
     manages_node: Callable[[Draft, str], bool] = lambda draft, node_id: False
     """Returns whether the feature starts and stops this worker, as opposed to an operator."""
-    pause_after_restore: Callable[[Draft], None] = lambda draft: None
-    """Stops work that a backup shows as pending, when the operator asks for a paused restore."""
+    on_restore: Callable[[Draft], None] = lambda draft: None
+    """Ends work that a backup shows as pending, because the original cluster may have done it since."""
     forget_workers: Callable[[Draft], None] = lambda draft: None
     """Drops all live references to workers, when a backup is restored onto new ones."""
     validate: Callable[[State], None] = lambda state: None

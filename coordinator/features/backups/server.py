@@ -16,7 +16,7 @@ from coordinator.common.config.loader import render
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.machine.backup import NONCE_DIGITS
-from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
+from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader, wait_out_hold
 from coordinator.features.backups.location import Location, is_postdated, new_backup
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import CLUSTER
@@ -69,6 +69,7 @@ class Backups(BackupServiceServicer):
     async def run(self) -> None:
         """Take backups until the term ends."""
         failures, wait_s, self._failure = 0, WAIT_S_MIN, ""
+        await wait_out_hold(self._master)  # The backups of a trial would be mistaken for the newest.
         while self._settings.url:
             await asyncio.sleep(min(wait_s, WAIT_S_MAX, self._settings.interval_s))
             try:
@@ -101,6 +102,7 @@ class Backups(BackupServiceServicer):
 
     async def publish(self) -> None:
         """Keep the metrics current until the term ends, also while a backup hangs."""
+        await wait_out_hold(self._master)
         while self._settings.url:
             await asyncio.sleep(self._master.config.monitoring.interval_s)
             self._master.shared(Monitor).publish(

@@ -285,7 +285,7 @@ def _changes(before: CronJobSpec | None, after: CronJobSpec) -> Iterator[cron_pb
 async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -> list[WallMs]:
     """Return the job's next `count` scheduled times, yielding to the event loop periodically."""
     found: list[WallMs] = []
-    if job.paused or state.settings.cron_paused:
+    if job.paused or state.settings.is_cron_stopped:
         return found
     schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
     # Include a past scheduled time whose jitter delay has not elapsed.
@@ -325,7 +325,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
 
 def _starved_since(state: State, job: CronJob, wall_ms: WallMs) -> WallMs | None:
     """Return the oldest due time that is waiting for an available worker, or None."""
-    if job.paused or state.settings.cron_paused or serving_workers(state, job):
+    if job.paused or state.settings.is_cron_stopped or serving_workers(state, job):
         return None
     schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
     moment = schedule.next_after(job.closed_until_ms)

@@ -93,7 +93,8 @@ def build_catalog(state: State) -> Catalog:
         pipelines=dict(PIPELINES.of(state)),
         instances={instance.id: instance for instance in list_instances(state)},
         pools=sorted(POOLS.of(state)),
-        loops={} if state.settings.cron_paused else {loop.task: loop for loop in LOOPS.of(state).values()},
+        loops={} if state.settings.is_cron_stopped else {loop.task: loop for loop in LOOPS.of(state).values()},
+        is_on_hold=state.settings.is_on_hold,
     )
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):
         del (catalog.tasks if name in catalog.tasks else catalog.pipelines)[name]

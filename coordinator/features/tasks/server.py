@@ -62,7 +62,12 @@ class CatalogService(CatalogServiceServicer):
     def _encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
         """Return the catalog, which is built once per change."""
         tables = (*catalog.PART.tables, catalog.LOOPS)
-        sources = (state.nodes, state.settings.cron_paused, *(table.of(state) for table in tables))
+        sources = (
+            state.nodes,
+            state.settings.cron_paused,
+            state.settings.is_on_hold,
+            *(table.of(state) for table in tables),
+        )
         if not all(map(operator.is_, sources, self._sources)):
             # The version is a Raft index at which this catalog was current, so it is comparable between masters.
             self._response = catalog_pb2.GetCatalogResponse(catalog=catalog.build_catalog(state), version=state.index)

@@ -191,6 +191,8 @@ class ClusterWrites:
             settings.rebalance_paused = request.rebalance_paused
         if request.HasField("cron_paused"):
             settings.cron_paused = request.cron_paused
+        if request.ends_hold:
+            settings.is_on_hold = False
         if request.HasField("replicas"):
             setattr(settings, "replicas_max" if settings.replicas_max else "replicas", request.replicas)
             needed = self._master.config.state.min_in_sync

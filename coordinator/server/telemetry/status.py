@@ -582,6 +582,11 @@ def _replica_problems(state: State, inputs: StatusInputs) -> list[str]:
 
 def _pauses(state: State) -> list[str]:
     found = []
+    if state.settings.is_on_hold:
+        found.append(
+            "the cluster was restored from a backup and is on hold: it runs no task, schedule or cron job, and sends "
+            "nothing; if it replaces the original, stop that one and run `clusterctl resume`"
+        )
     if state.settings.rebalance_paused:
         found.append(
             "rebalancing is paused, except for repairs and drains; resume it with `clusterctl rebalance --resume`"

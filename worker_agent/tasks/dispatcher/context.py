@@ -18,6 +18,15 @@ Observer = Callable[[str, QueueEntry, float], None]
 """Takes a metric's name, a task and a value."""
 
 
+@dataclass
+class Hold:
+    """The hold of a restored cluster. While it is on, no task starts and the owners fire no timer."""
+
+    is_on: bool = False
+    ended_ms: int = 0
+    """When this worker saw it end, or 0."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class PoolContext:
     """All that a pool needs from its dispatcher."""
@@ -30,3 +39,4 @@ class PoolContext:
     observer: Observer
     others: OtherDispatchers
     pipelines: PipelineBuffers
+    hold: Hold

@@ -11,6 +11,7 @@ from collections.abc import Collection
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.common.model.cluster import ON_HOLD
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -46,6 +47,7 @@ class SlotLimits:
         self._clock = context.clock
         self._others = context.others
         self._pipelines = context.pipelines
+        self._hold = context.hold
         self._routing = routing
         self._counts = counts
         self._obstacles = obstacles
@@ -55,6 +57,8 @@ class SlotLimits:
 
     def hold_reason(self, entry: QueueEntry) -> str:
         """Return why a ready task may not take a free slot, or ""."""
+        if self._hold.is_on:
+            return ON_HOLD
         if entry.is_in_outage and self._has_enough_retries():
             return "half of the slots are already trying a provider again"
         if entry.next_stage and self._pipelines.is_backed_up(entry):

@@ -17,7 +17,7 @@ from random import Random
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
 from coordinator.common.model import Clock
 from coordinator.features.tasks.settings import TaskSettings
-from worker_agent.tasks.dispatcher.context import Observer, PoolContext
+from worker_agent.tasks.dispatcher.context import Hold, Observer, PoolContext
 from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.pipelines import PipelineBuffers
@@ -47,6 +47,7 @@ class Dispatcher:
         self.others = OtherDispatchers()
         # The stage that an item's leaving unblocks may be in any pool.
         self.pipelines = PipelineBuffers(self.others, on_room=self._refill_all)
+        self.hold = Hold()
         self._context = PoolContext(
             worker_id=worker_id,
             clock=clock,
@@ -55,6 +56,7 @@ class Dispatcher:
             observer=observer,
             others=self.others,
             pipelines=self.pipelines,
+            hold=self.hold,
         )
 
     # Pools
@@ -85,6 +87,13 @@ class Dispatcher:
         """Change the count of a user's tasks that are not in memory. `counted_as` is an encoded `RestingKey`."""
         key = RestingKey.parse(counted_as)
         self.pool(key.pool).counts.count_resting(key, user, change)
+
+    def set_on_hold(self, is_on_hold: bool) -> None:
+        """Follow the hold of a restored cluster."""
+        if self.hold.is_on and not is_on_hold:
+            self.hold.ended_ms = self.clock.wall_ms()
+            self._refill_all()
+        self.hold.is_on = is_on_hold
 
     def _refill_all(self) -> None:
         for pool in self.pools.values():

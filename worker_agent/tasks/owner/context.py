@@ -40,6 +40,7 @@ class OwnerContext:
     def __post_init__(self) -> None:
         self.clock = self.dispatcher.clock
         self.settings = self.dispatcher.settings
+        self.hold = self.dispatcher.hold
 
     def new_task_id(self, submission: TaskSubmission) -> str:
         """Return the id of a task that the owner itself submits. Equal idempotency keys give equal ids."""

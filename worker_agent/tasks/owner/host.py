@@ -172,6 +172,7 @@ class Owners:
                 self.node.context.grants.keys()
                 if self._clock.is_set:
                     await self.catalog.get()
+                    self._on_catalog()  # No owner may load before a restore's hold is known.
                     return
             await asyncio.sleep(READY_POLL_S)
 

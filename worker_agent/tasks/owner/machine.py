@@ -470,7 +470,8 @@ def owners_with_work(owners: list[Owner], now_ms: float) -> list[Owner]:
     for owner in owners:
         timers = owner.timers
         has_changed = owner.shard.batches or timers.unarmed or owner.table.cached_rows or owner.propagation.started
-        if has_changed or (timers.heap and timers.heap[0].at_ms <= now_ms and owner.shard.is_loaded):
+        is_due = timers.heap and timers.heap[0].at_ms <= now_ms
+        if has_changed or (is_due and owner.shard.is_loaded and not owner.context.hold.is_on):
             found.append(owner)
     return found
 
@@ -479,6 +480,6 @@ def first_timer_ms(owners: list[Owner]) -> float:
     """Return the time of the earliest alarm, or infinity."""
     first_ms = math.inf
     for owner in owners:
-        if owner.timers.heap and owner.shard.is_loaded:
+        if owner.timers.heap and owner.shard.is_loaded and not owner.context.hold.is_on:
             first_ms = min(first_ms, owner.timers.heap[0].at_ms)
     return first_ms

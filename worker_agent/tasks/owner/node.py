@@ -86,6 +86,7 @@ class TaskNode:
         """Switch to a new catalog, and move the queued tasks whose pools have changed."""
         old = self.context.catalog.tasks
         self.context.catalog = catalog
+        self.dispatcher.set_on_hold(catalog.is_on_hold)
         self.context.delivery_tasks = {
             each.traits.delivers_thread: name for name, each in catalog.tasks.items() if each.traits.delivers_thread
         }

@@ -70,6 +70,7 @@ class Sources:
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         while True:
             try:
+                await self._wait_out_hold()
                 await self._confirm_owner(source)
                 broker = await in_thread(_make_broker, source)
                 try:
@@ -84,6 +85,13 @@ class Sources:
             except Exception as error:
                 self._report(source, str(log_internal_error(error, f"source {source.name}")))
             await asyncio.sleep(backoff.next_s())
+
+    async def _wait_out_hold(self) -> None:
+        """Return once the cluster is not on hold. A restored copy would take its original's messages."""
+        catalog = self._router.catalog
+        await catalog.get()
+        while catalog.current.is_on_hold:
+            await catalog.wait_for_change(catalog.current)
 
     async def _consume(self, source: SourceSettings, broker: Broker, backoff: Backoff) -> None:
         from worker_agent.tasks.sources.consumer import Consumer  # `_make_broker` has loaded it.

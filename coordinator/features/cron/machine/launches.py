@@ -32,6 +32,7 @@ from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cluster import ON_HOLD
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.machine.skipped import move_watermark, pause_reason
@@ -97,6 +98,8 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         job = require_job(draft, command.job_id)
         if command.check_overlap:
             reason = _check_overlap(draft, job)
+        if draft.settings.is_on_hold:
+            raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is not launched: {ON_HOLD}")
         scheduled_at_ms = command.scheduled_at_unix_ms or draft.time_ms
         # Scheduled times are whole seconds. Avoid those so that manual and scheduled launch keys never collide.
         while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):
@@ -106,7 +109,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         scheduled_at_ms = command.scheduled_at_unix_ms
         due_ms = command.due_unix_ms or scheduled_at_ms
         job = _require_undecided(draft, command)
-        if job.paused or draft.settings.cron_paused:
+        if job.paused or draft.settings.is_cron_stopped:
             raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is paused")
         if scheduled_at_ms <= job.closed_until_ms:
             when = _format_time(scheduled_at_ms)

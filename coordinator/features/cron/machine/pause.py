@@ -16,7 +16,7 @@ from coordinator.features.cron.model import LaunchState
 KEPT_S_MAX = 3660 * 86_400
 """Ten years. Retention must be finite because it is converted to integer milliseconds."""
 OPEN = "open in the backup that was restored"
-"""The reason recorded on launches that a paused restore ends."""
+"""The reason recorded on launches that a restore ends."""
 
 
 def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
@@ -29,29 +29,23 @@ def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
     if not 60 <= settings.launches_kept_s <= KEPT_S_MAX:
         found = settings.launches_kept_s
         raise Refused(RefusalReason.INVALID, f"launches_kept_s = {found} is out of range; use 60 to {KEPT_S_MAX}")
-    if settings.cron_paused and not before.cron_paused:
+    if settings.is_cron_stopped and not before.is_cron_stopped:
         for job_id in sorted(JOBS.of(draft)):
             cancel_unstarted(draft, job_id, ALL_PAUSED)
-    if before.cron_paused and not settings.cron_paused:
+    if before.is_cron_stopped and not settings.is_cron_stopped:
         for job in sorted(JOBS.of(draft).values(), key=lambda job: job.id):
             if not job.paused:  # A paused job skips these times when it is resumed itself.
                 put_job(draft, skip_until_now(draft, job, ALL_PAUSED))
 
 
-def pause_after_restore(draft: Draft) -> None:
-    """Pause all schedules and end open launches: CANCELLED if waiting, otherwise LOST."""
-    draft.put_settings(replace(draft.settings, cron_paused=True))
-    _end_launches(draft, cancel_waiting=True)
-
-
 def forget_workers(draft: Draft) -> None:
-    """Mark dispatched launches as lost and unassign all jobs."""
-    _end_launches(draft, cancel_waiting=False)
+    """Unassign all jobs."""
     for _, job in sorted(JOBS.of(draft).items()):
         put_job(draft, replace(job, owner="", backups=()))
 
 
-def _end_launches(draft: Draft, *, cancel_waiting: bool) -> None:
+def end_open_launches(draft: Draft) -> None:
+    """End the launches that a backup shows as open: CANCELLED if waiting, otherwise LOST."""
     launches = LAUNCHES.of(draft)
     for job_id, at_ms in sorted(key for key, launch in launches.items() if not launch.state.has_ended):
         launch = launches[job_id, at_ms]
@@ -60,5 +54,5 @@ def _end_launches(draft: Draft, *, cancel_waiting: bool) -> None:
                 job_id=job_id, scheduled_at_unix_ms=at_ms, attempt=launch.attempt, reason=OPEN
             )
             lose_launch(draft, lost)
-        elif cancel_waiting:
+        else:
             cancel_launch(draft, command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=OPEN))

@@ -31,7 +31,7 @@ def pause_reason(draft: Draft, job: CronJob) -> str:
     """Return why the job is paused, or "" if it is not."""
     if job.paused:
         return JOB_PAUSED
-    return ALL_PAUSED if draft.settings.cron_paused else ""
+    return ALL_PAUSED if draft.settings.is_cron_stopped else ""
 
 
 def skip_reason(draft: Draft, job: CronJob) -> str:

@@ -298,7 +298,7 @@ class CronControl:
             skipped = LaunchState.SKIPPED
             at_ms, reason = record.scheduled_at_ms, record.reason
             return self._propose(job, commands.no_launch(job, at_ms, skipped, reason, record.earlier))
-        if job.paused or self._state.settings.cron_paused or tracked.schedule is None:
+        if job.paused or self._state.settings.is_cron_stopped or tracked.schedule is None:
             tracked.plan = tracked.starved_ms = tracked.wake_ms = None
             return []
         if tracked.closed_ms != job.closed_until_ms:

@@ -45,7 +45,7 @@ async def publish_cron_metrics(master: Master) -> None:
     """Keep `cron_missed` and `cron_stalled` current until cancelled."""
     while True:
         state = await master.read(CONSISTENCY_STALE, None)
-        jobs = () if state.settings.cron_paused else JOBS.of(state).values()
+        jobs = () if state.settings.is_cron_stopped else JOBS.of(state).values()
         stalled = sum(not (job.paused or serving_workers(state, job)) for job in jobs)
         master.shared(Monitor).publish(CLUSTER, cron_missed=master.shared(MissedLaunches).count(), cron_stalled=stalled)
         await asyncio.sleep(master.config.monitoring.interval_s)

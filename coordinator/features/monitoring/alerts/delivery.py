@@ -19,7 +19,7 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.core.serving import Master
+from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.alerts.machine import GROUPS
 
 SEND_TIMEOUT_S = 30.0
@@ -68,6 +68,7 @@ def _start_sender() -> subprocess.Popen[str]:
 
 async def deliver_notifications(master: Master) -> None:
     """Serve every channel until cancelled."""
+    await wait_out_hold(master)
     async with asyncio.TaskGroup() as tasks:
         for channel in master.config.alerts.urls:
             tasks.create_task(_serve_channel(master, channel))

@@ -14,7 +14,7 @@ from coordinator.api.v1.scaling_pb2 import DemandForecast
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.core.machine.state import State
-from coordinator.core.serving import Master
+from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.monitoring.registry import Subject
 from coordinator.features.scaling.autoscaling import prediction
@@ -67,6 +67,7 @@ class ScalingLeader:
     async def run(self) -> None:
         """Scale the configured pools until cancelled at the end of the term."""
         self.decisions, self.forecasts = {}, {}
+        await wait_out_hold(self._master)  # A copy would start instances, and stop those of its original.
         reconciler = Reconciler(self._master)
         async with asyncio.TaskGroup() as group:
             group.create_task(reconciler.run())

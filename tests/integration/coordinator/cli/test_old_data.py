@@ -51,6 +51,7 @@ def test_old_backups_and_exports_load_without_their_tasks(tmp_path: Path, monkey
         cluster.start()
         cluster.wait_leader()
         assert "skips its 4 unfinished tasks" in " ".join(clusterctl(cluster, f"restore {BACKUP} --load").split())
+        clusterctl(cluster, "resume")
         wait_for_instances(cluster)
         client = cluster.client()
         client.users.import_("copy", OLD / "ann.export")

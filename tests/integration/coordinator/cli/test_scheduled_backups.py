@@ -90,7 +90,7 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path, photo: bytes) ->
             assert client.blobs.get("ann", "photo") == photo
             client.state.put("ann", "key", b"new")
             assert (tmp_path / "ticks").read_text() == ticks
-            assert clusterctl("--config", served.config, "cron", "resume", "--all").exit_code == 0
+            assert clusterctl("--config", served.config, "resume").exit_code == 0
             wait_until(lambda: (tmp_path / "ticks").read_text() != ticks, "cron runs")
     finally:
         served.kill()

@@ -177,6 +177,7 @@ def test_exports_and_backups_have_the_checkpoints(cluster: LocalCluster, tmp_pat
         new.start()
         new.wait_leader()
         clusterctl(new, f"restore {tmp_path / 'backup'} --load")
+        clusterctl(new, "resume")
         wait_for_instances(new)
         assert tell(new.client(), user)["messages"] == ["notes"]
 

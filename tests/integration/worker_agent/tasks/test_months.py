@@ -84,6 +84,7 @@ def test_a_wait_survives_a_restore_and_a_deployment_that_moves_its_task(tmp_path
         cluster.start()
         cluster.wait_leader()
         assert run([*command, "restore", backup, "--load"]) == 0
+        assert run([*command, "resume"]) == 0
         task = cluster.client(timeout_s=WAIT_S).tasks.handle(task.id)
         task.signal("go")
         assert task.result(WAIT_S) == ["first", True, "new"]
@@ -214,6 +215,7 @@ def test_waits_and_schedules_survive_shard_moves_and_are_erased_after_a_restore(
         cluster.start()
         cluster.wait_leader()
         assert run([*command, "restore", backup, "--load"]) == 0
+        assert run([*command, "resume"]) == 0
         client = cluster.client(timeout_s=WAIT_S)
         wait_for_beat("late")
         client.users.erase("late")

@@ -245,6 +245,7 @@ def test_a_restored_schedule_runs_once(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_leader()
         assert main.run([*command, "restore", file, "--load"]) == 0
+        assert main.run([*command, "resume"]) == 0
         wait_until(lambda: count(cluster.client(), "ann") and count(cluster.client(), "ann", "reminder"), "both run")
         assert wait_for_run(cluster.client(), "ann", "once", "succeeded").state == "finished"
         assert count(cluster.client(), "ann") == count(cluster.client(), "ann", "reminder") == 1

@@ -241,6 +241,7 @@ def test_a_secret_outlives_its_machines_and_its_cluster(tmp_path: Path) -> None:
         new.start()
         new.wait_leader()
         clusterctl(new, "restore", tmp_path / "backup", "--load")
+        clusterctl(new, "resume")
         wait_for_instances(new)
         assert has_value(new.client(), "ann", VALUE)
 

@@ -118,7 +118,7 @@ def test_newer_backup_format_is_reported_as_such() -> None:
 
 
 def test_restore_advances_counters_and_keeps_everything_else() -> None:
-    """Index, epochs, term and next ids jump ahead; everything else is unchanged, and the state accepts commands."""
+    """Index, epochs, term and next ids jump ahead; the state is on hold, otherwise unchanged, and accepts commands."""
     state, backup = some_state(), some_backup()
     restored = restored_state(backup, restored_id(backup, NONCE))
     validate(restored)
@@ -135,7 +135,7 @@ def test_restore_advances_counters_and_keeps_everything_else() -> None:
         next_shard_id=state.next_shard_id,
         next_move_id=state.next_move_id,
     )
-    assert same == state
+    assert same == replace(state, settings=replace(state.settings, is_on_hold=True))
     assert [replace(restored.shards[id], epoch=0) for id in state.shards] == [
         replace(shard, epoch=0) for shard in state.shards.values()
     ]
@@ -144,7 +144,6 @@ def test_restore_advances_counters_and_keeps_everything_else() -> None:
     assert after.result.WhichOneof("outcome") == "applied"
     validate(after.state)
     validate_step(restored, after.state)
-    assert restored_state(backup, "a", RestoreOptions(pause_cron=True)).settings.cron_paused
 
 
 def test_a_later_restore_reuses_no_epoch_or_shard_id() -> None:
@@ -161,8 +160,8 @@ def test_a_later_restore_reuses_no_epoch_or_shard_id() -> None:
     assert restore(new, -60).shards[1].epoch == first.shards[1].epoch + EPOCH_LEAP, "the clock is behind"
 
 
-def test_restore_with_cron_paused_ends_open_launches() -> None:
-    """With cron paused, open launches are ended, since their outcome is unknown; otherwise they continue."""
+def test_restore_ends_open_launches() -> None:
+    """Open launches are ended, since their outcome is unknown."""
     driver, at = cluster()
     times = waiting, retried, ordered, running = [at + 60_000 * number for number in range(4)]
     commit(driver, waiting)
@@ -171,10 +170,9 @@ def test_restore_with_cron_paused_ends_open_launches() -> None:
     driver.accept(finish_launch=finish(retried, 1, types_pb2.LAUNCH_STATE_FAILED, retry_at=running + 60_000))
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=running, attempt=1))
     backup = some_backup(driver.state)
-    assert LAUNCHES.of(restored_state(backup, "a")) == LAUNCHES.of(driver.state)
-    paused = restored_state(backup, "a", RestoreOptions(pause_cron=True))
+    paused = restored_state(backup, "a")
     validate(paused)
-    assert paused.settings.cron_paused
+    assert paused.settings.is_cron_stopped
     ends = [LAUNCHES.of(paused)["j", WallMs(time)] for time in times]
     assert [end.state.name for end in ends] == ["CANCELLED", "CANCELLED", "LOST", "LOST"]
     assert [end.reason for end in ends] == [OPEN, f"exit status 1; {OPEN}", OPEN, OPEN]
@@ -392,15 +390,15 @@ class TestCommands:
         assert cli_main.run([*arguments, "--id", "m3"]) == 1
         assert "has state" in capsys.readouterr().err
 
-    def test_pause_cron_must_match_on_all_restored_masters(
+    def test_options_must_match_on_all_restored_masters(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        """The printed command for the other masters includes --pause-cron, and the id is refused without it."""
-        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1", "--pause-cron"]) == 0
+        """The printed command for the other masters includes --user-state, and the id is refused without it."""
+        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1", "--user-state"]) == 0
         line = next(line for line in capsys.readouterr().out.splitlines() if "clusterctl restore" in line)
         following = line.split()[1:]
-        assert cli_main.run([word for word in following if word != "--pause-cron"]) == 1
-        assert "was created with --pause-cron; restore every master" in " ".join(capsys.readouterr().err.split())
+        assert cli_main.run([word for word in following if word != "--user-state"]) == 1
+        assert "was created with --user-state; restore every master" in " ".join(capsys.readouterr().err.split())
         assert cli_main.run(following) == 0
         assert len({(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}) == 1
 

@@ -30,10 +30,11 @@ class Expiry:
         self._reasons = reasons
 
     def expire_queued(self, entry: LiveTask, error: str = "") -> None:
-        """Expire a task in memory, or extend its time to live if it was held by its line or a user suspension."""
+        """Expire a task in memory, or extend its time to live if it was held on purpose."""
         row = self._table.row_of(entry)
         now_ms = self._dispatcher.clock.wall_ms()
-        extended_ms = _held_until_ms(entry, now_ms) + lifecycle.ttl_ms(row.task)
+        held_until_ms = max(_held_until_ms(entry, now_ms), self._dispatcher.hold.ended_ms)
+        extended_ms = held_until_ms + lifecycle.ttl_ms(row.task)
         if entry.has_deadline or extended_ms <= now_ms:
             self.expire(entry.home, row, error)
             return
@@ -56,7 +57,7 @@ class Expiry:
 
 
 def _held_until_ms(entry: LiveTask, now_ms: int) -> int:
-    """Return when a task was last held on purpose, or 0."""
+    """Return when a task was last held by its line or its user's suspension, or 0."""
     if entry.home.is_suspended:
         user_held_ms = now_ms
     else:

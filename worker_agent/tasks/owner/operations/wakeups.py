@@ -84,6 +84,8 @@ class Wakeups:
         room = PAGE_ROWS
         if self._propagation.started:
             room -= self._propagation.tell_started(room)
+        if self._context.hold.is_on:  # The timers stay due, and fire when the hold ends.
+            return
         heap = self._timers.heap
         while room > 0 and self._shard.is_loaded and heap and heap[0].at_ms <= now_ms:
             alarm = heapq.heappop(heap)

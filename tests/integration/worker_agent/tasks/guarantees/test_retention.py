@@ -70,6 +70,7 @@ def test_a_backup_has_lines_signals_delays_and_dead_letters(
     cluster.start()
     cluster.wait_leader()
     clusterctl(cluster, f"restore {tmp_path / 'backup'} --load")
+    clusterctl(cluster, "resume")
     wait_for_instances(cluster)
 
     client = cluster.client()
