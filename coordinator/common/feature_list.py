@@ -205,7 +205,7 @@ FEATURES: tuple[Feature, ...] = (
         commands=(
             CliCommand(
                 "users",
-                "coordinator.features.users.cli.commands:users",
+                "coordinator.cli.backup.user:users",
                 "Show, suspend, export, import or erase one user.",
             ),
         ),

@@ -92,6 +92,7 @@ class Channel(ABC):
         register_task(app, links.link, channel=self.name, action="link")
         register_task(app, links.address, channel=self.name, action="address")
         register_task(app, links.unlink, channel=self.name, action="unlink")
+        register_task(app, links.reindex, channel=self.name, action="reindex")
         register_task(app, directory.serve, channel=self.name, action="directory")
         register_task(app, Router(self.name, directory).route, channel=self.name, action="route")
         register_task(app, receiver.receive, channel=self.name, action="receive")

@@ -15,7 +15,7 @@ from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.context import Context
 
 DIRECTORY_USERS = 64
-Operation = Literal["get", "put", "delete"]
+Operation = Literal["get", "put", "add", "delete"]
 
 
 @dataclass(frozen=True)
@@ -46,12 +46,14 @@ class Directory:
         return f"{self._channel}/{digest(key)}"
 
     async def serve(self, ctx: Context, state_key: str, operation: Operation, entry: Entry | None = None) -> Any:
-        """Get, put or delete an entry of the directory, and return the old one.
+        """Get, put, add or delete an entry of the directory, and return the old one.
 
-        A deletion that names an entry leaves any other in place.
+        An addition leaves another user's entry in place. A deletion that names an entry leaves any other in place.
         """
         stored = await ctx.state.get(state_key)
         if operation == "put":
+            await ctx.state.put(state_key, entry)
+        elif operation == "add" and entry and (not stored or stored["user"] == entry.user):
             await ctx.state.put(state_key, entry)
         elif operation == "delete" and stored and entry in (None, Entry(**stored)):
             await ctx.state.delete(state_key)
@@ -68,6 +70,12 @@ class Directory:
         """Store an entry, and wait until it is durable."""
         task_id = await self._submit(ctx, key, "put", entry=entry)
         await ctx.result(task_id)
+
+    async def add(self, ctx: Context, key: str, entry: Entry) -> Entry | None:
+        """Store an entry and return None, unless another user has one for the key. Then return that one."""
+        task_id = await self._submit(ctx, key, "add", entry=entry)
+        stored = await ctx.result(task_id)
+        return Entry(**stored) if stored and stored["user"] != entry.user else None
 
     async def take(self, ctx: Context, key: str, *, only: Entry | None = None) -> Entry | None:
         """Return a key's entry, and delete it unless it differs from `only`. Only one caller gets a deleted entry."""

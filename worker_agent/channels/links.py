@@ -1,4 +1,4 @@
-"""The link between a user and an address: how it is stored, and the tasks `link`, `address` and `unlink`."""
+"""The link between a user and an address: how it is stored, and the tasks `link`, `address`, `unlink` and `reindex`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import json
 import secrets
 from dataclasses import dataclass
 
-from worker_agent.channels.common import now_ms
+from coordinator.common.model.errors import UserErased
+from coordinator.features.threads.model import channel_link_key, channel_task
+from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError, UserFacingError
@@ -14,7 +16,7 @@ from worker_agent.runtime.requests import ReadState
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.threads import Thread
 
-LINK_PREFIX = "channels/links/"
+LINK_PREFIX = channel_link_key("")
 CODE_TTL_S = 600
 
 
@@ -45,7 +47,7 @@ class Links:
     def __init__(self, provider: Provider, directory: Directory) -> None:
         self._provider = provider
         self._directory = directory
-        self._link_key = LINK_PREFIX + provider.name
+        self._link_key = channel_link_key(provider.name)
         self.details_key = f"channels/details/{provider.name}"
         """The state key of the `Incoming.details` of the user's latest message."""
 
@@ -72,6 +74,37 @@ class Links:
         await ctx.state.delete(self._link_key)
         await ctx.state.delete(self.details_key)
         await self._release_address(ctx, link)
+
+    async def reindex(self, ctx: Context) -> bool:
+        """Enter an imported link in the directory, and return whether the user is linked.
+
+        If another user has the address, as the original of a copy does, that user keeps it and this link is dropped.
+        """
+        link = await self.read(ctx)
+        if link is None:
+            return False
+        # The old time would be void if the import has erased the user first.
+        entry = Entry(ctx.user, since_ms=await now_ms(ctx))
+        await ctx.state.put(self._link_key, Link(link.address, entry.since_ms, link.secret))
+        await ctx.commit()  # `receive` removes an entry that does not match the link.
+
+        holder = await self._directory.add(ctx, link.address, entry)
+        if holder and await self._is_void(ctx, holder):
+            await self._directory.take(ctx, link.address, only=holder)
+            holder = await self._directory.add(ctx, link.address, entry)
+        if holder:
+            await ctx.state.delete(self._link_key)
+            await ctx.state.delete(self.details_key)
+        return holder is None
+
+    async def _is_void(self, ctx: Context, entry: Entry) -> bool:
+        """Return whether an entry's user has been erased since. Only that user's owner knows, and refuses the task."""
+        task = channel_task(self._provider.name, "address")
+        try:
+            await submit_detached(ctx, task, {}, user=entry.user, since_ms=entry.since_ms)
+        except UserErased:
+            return True
+        return False
 
     # For the channel's other tasks
 

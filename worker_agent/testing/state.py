@@ -16,11 +16,12 @@ from coordinator.api.v1.blob_pb2 import BlobHead
 from coordinator.api.v1.state_pb2 import LogChange, LogRange, Mutation, WriteRequest
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.log_rows import read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
-from worker_agent.data.state import logs, writes
+from worker_agent.data.state import writes
 from worker_agent.data.storage.interface import Reader
 from worker_agent.testing.blobs import MemoryBlobs
 from worker_agent.testing.shard import MemoryShard
@@ -99,7 +100,7 @@ class StateView:
 
     def _load_log(self, user: str, key: str) -> None:
         """Decode only the new entries if possible, because an adapter appends with every step."""
-        head = logs.read_page(self._reader, user, key, LogRange())
+        head = read_page(self._reader, user, key, LogRange())
         assert head is not None
         shown, stored = self.values[user].get(key, []), self._stored[user].get(key)
         if (
@@ -109,7 +110,7 @@ class StateView:
         ):
             shown, stored = [], []
         shown, wanted = Log(shown), LogRange(start=head.first + len(stored), limit=PAGE_ENTRIES_MAX)
-        while (page := logs.read_page(self._reader, user, key, wanted)) and page.values:
+        while (page := read_page(self._reader, user, key, wanted)) and page.values:
             shown += map(json.loads, page.values)
             stored += map(json.loads, page.values)
             wanted.start = page.start + len(page.values)

@@ -33,6 +33,8 @@ from coordinator.core.machine.backup import (
     restored_term,
 )
 from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
+from coordinator.features.backups.client import BackupsClient
+from coordinator.features.backups.location import Location
 from coordinator.features.cron.machine.tables import JOBS
 
 FILE = click.Path(dir_okay=False, path_type=Path)
@@ -57,7 +59,7 @@ def _summary(file: BackupFile) -> list[tuple[str, str]]:
 
 @click.group(cls=Group)
 def backup() -> None:
-    """Create or verify a backup, or recover from a scheduled one.
+    """Create, list or verify backups, or recover from a scheduled one.
 
     \b
     Examples:
@@ -123,6 +125,31 @@ def verify(session: Session, file: Path, identity_path: Path | None) -> None:
     with Progress() as progress:
         result = read_backup(file, progress.update, identity_path)
     _show(session, result)
+
+
+@backup.command("list", short_help="List the scheduled backups.")
+@click.argument("location", default="")
+@pass_session
+def list_backups(session: Session, location: str) -> None:
+    """List the scheduled backups, oldest first. The names are for the --name of `backup recover` and `users restore`.
+
+    By default the leader lists its backup.url, and includes a backup that it is still taking. With LOCATION, which is
+    a directory or a bucket's URL, the command needs no cluster.
+
+    \b
+    Examples:
+      clusterctl backup list
+      clusterctl backup list /mnt/backups/fleet
+    """
+    if location:
+        backups = Location(location).backups()
+        advice = "check the location"
+    else:
+        backups = session.client(BackupsClient).scheduled()
+        advice = "the leader takes them if backup.url is set in the masters' cluster.toml"
+    lines = [f"{each.name}  taken {local_time(each.taken_unix_ms)}" for each in backups]
+    text = join_lines(*lines) if lines else f"no scheduled backups; {advice}"
+    session.show({"backups": [to_plain(each) for each in backups]}, lambda: text)
 
 
 @backup.command("recover", short_help="Restore the newest scheduled backup onto this machine.")

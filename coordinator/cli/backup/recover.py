@@ -9,14 +9,11 @@ from __future__ import annotations
 import secrets
 import tempfile
 import time
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
-from cryptography.x509 import load_pem_x509_certificates
-
-from coordinator.cli.backup.file import BackupFile, Report, read_backup
+from coordinator.cli.backup.choice import read_chosen
+from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import load_user_state
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
@@ -27,9 +24,7 @@ from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored
 from coordinator.core.raft.storage.restore import IGNORED_NAMES, require_empty, restore_data_directory
 from coordinator.dev.local_cluster import LocalCluster, make_config
 from coordinator.dev.machine import Machine
-from coordinator.features.backups.location import Location, is_postdated
 
-NAMES_SHOWN = 7
 OPTIONS = RestoreOptions(user_state=True)
 
 
@@ -41,12 +36,9 @@ def recover(
     (machine := Machine(directory, "1")).create()
     try:
         with tempfile.TemporaryDirectory(dir=directory) as scratch:
-            if Path(url).is_file():
-                backup = read_backup(Path(url), report, identity_path)
-            else:
-                backup = _read_from(Location(url), name, Path(scratch), identity_path, report)
-            if ca_path:
-                _check_origin(backup, ca_path)
+            backup = read_chosen(
+                url, name, scratch=Path(scratch), identity_path=identity_path, ca_path=ca_path, report=report
+            )
             config = _write_master(backup, machine)
             _load(backup, config, directory, report)
         write_durably(machine.config_path, render(config, all_secrets=True).encode())
@@ -56,33 +48,6 @@ def recover(
                 remove_tree(path) if path.is_dir() else path.unlink()
         raise
     return backup
-
-
-def _read_from(location: Location, name: str, scratch: Path, identity_path: Path | None, report: Report) -> BackupFile:
-    backups, place = location.backups(), location.directory or "the bucket"
-    newest = list({(each.cluster, is_postdated(each)): each.name for each in backups}.values())
-    if not newest:
-        raise InvalidRequest(f"{place} has no scheduled backup; name another place, or one file")
-    if len(newest) > 1 and not name:
-        problem = f"{place} has backups of several clusters, or some from the future"
-        raise InvalidRequest(f"{problem}; choose one with --name. The newest of each: {', '.join(newest)}")
-    try:
-        return read_backup(location.fetch(name or newest[0], scratch), report, identity_path)
-    except CoordinatorError as error:
-        latest = ", ".join(each.name for each in backups[-NAMES_SHOWN:])
-        raise CoordinatorError(f"{error}. The latest for --name: {latest}") from None
-
-
-def _check_origin(backup: BackupFile, ca_path: Path) -> None:
-    """Require this CA's private key in the backup. Anyone can encrypt to a recipient, or copy a certificate."""
-    with suppress(KeyError, ValueError, TypeError):
-        key = load_pem_private_key(backup.masters.header.files["authority.key"], None).public_key()
-        if any(key == ca.public_key() for ca in load_pem_x509_certificates(ca_path.read_bytes())):
-            return
-    raise InvalidRequest(
-        f"{backup.path.name} lacks the key of the CA in {ca_path}: it is forged, or from another cluster or CA; "
-        "check --ca, or choose another backup with --name"
-    )
 
 
 def _write_master(backup: BackupFile, machine: Machine) -> ClusterConfig:

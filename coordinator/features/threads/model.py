@@ -106,6 +106,11 @@ def attachment_key(thread: str, reference: Reference) -> str:
     return f"{NAME_PREFIX}{own_prefix(thread)}{reference.id}"
 
 
+def channel_link_key(channel: str) -> str:
+    """Return the state key of a user's link in a channel. With "", return the prefix of all those keys."""
+    return f"channels/links/{channel}"
+
+
 def channel_task(channel: str, action: str) -> str:
     """Return the name of one of a channel's tasks. The channel's name is also the id of its threads."""
     return f"channels.{channel}.{action}"

@@ -114,6 +114,8 @@ class AsyncUsersClient(Namespace):
     async def import_(self, user: str, path: StrPath, *, replace: bool = False) -> Contents:
         """Create a user from an export, with no tasks and with paused schedules. Repeat it if it fails.
 
+        A channel link is kept unless another user has its address. `links` in the result has the outcomes.
+
         Args:
             user: The user's id.
             path: A file that `export` wrote.
@@ -133,7 +135,7 @@ class AsyncUsersClient(Namespace):
             await erase(self._connection, user, keeps_secrets=True)
         generation = await read_generation(self._connection, user)
         try:
-            await load(self._connection, Path(path), user, generation.number)
+            contents.links = await load(self._connection, Path(path), user, generation.number)
         except CoordinatorError as error:
             raise CoordinatorError(f"the import of user {user!r} is unfinished ({error}); repeat it") from error
         return contents

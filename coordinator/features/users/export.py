@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import asdict
 from pathlib import Path
@@ -11,19 +11,30 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from coordinator.api.v1.blob_pb2 import BlobChunk
 from coordinator.api.v1.user_pb2 import ExportUserRequest, ExportUserResponse
 from coordinator.api.v1.user_pb2_grpc import UserServiceStub
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, TimedOut
+from coordinator.common.model.errors import (
+    CoordinatorError,
+    CorruptData,
+    InvalidRequest,
+    RefusalReason,
+    Refused,
+    TimedOut,
+)
 from coordinator.common.model.keys import key_hash
+from coordinator.common.model.log_rows import RowReader
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
+from coordinator.features.blobs import layout
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.users.file import ExportWriter, Record, encode_data
 from coordinator.features.users.model import Contents
+from coordinator.features.users.snapshot import export_user
 
 ATTEMPTS = 3
 """A failover ends the snapshot, and the export starts again."""
@@ -34,7 +45,7 @@ async def export(connection: Connection, user: str, path: Path) -> Contents:
     attempts = 0
     while True:
         try:
-            return await _write(connection, user, path)
+            return await _write(user, path, _cluster_records(connection, user))
         except OSError as error:
             raise InvalidRequest(f"cannot write {path}: {error.strerror}; use another path") from None
         except CoordinatorError as error:
@@ -42,11 +53,33 @@ async def export(connection: Connection, user: str, path: Path) -> Contents:
                 raise
 
 
-async def _write(connection: Connection, user: str, path: Path) -> Contents:
+async def export_rows(rows: RowReader, user: str, path: Path) -> Contents:
+    """Export a user from the rows in a backup, which has no usage history. Raises CoordinatorError or OSError."""
+
+    def value(key: str) -> bytes:
+        found = rows.get(user, [key])
+        if not found:
+            raise CorruptData(f"a blob of user {user!r} is incomplete in the backup; use another backup")
+        return found[0].value
+
+    async def read_part(blob_id: str, index: int) -> bytes:
+        chunk_hash = value(layout.part_key(blob_id, index)).decode()
+        chunk = BlobChunk.FromString(value(layout.CHUNK + chunk_hash))
+        # A backup has the content of a bucket's object in the chunk's own row.
+        return chunk.data or b"".join(value(key) for key in layout.piece_keys(chunk_hash, chunk.size_bytes))
+
+    async def batches() -> AsyncGenerator[ExportUserResponse, None]:
+        for batch in export_user(user, rows):
+            yield batch
+
+    return await _write(user, path, _records(batches(), read_part))
+
+
+async def _write(user: str, path: Path, source: AsyncGenerator[list[Record], None]) -> Contents:
     contents, writer = Contents(), await asyncio.to_thread(ExportWriter, path, user)
     is_empty = True
     try:
-        async with aclosing(_records(connection, user)) as batches:
+        async with aclosing(source) as batches:
             async for records in batches:
                 for record in records:
                     contents.add(record)
@@ -63,9 +96,20 @@ async def _write(connection: Connection, user: str, path: Path) -> Contents:
     return contents
 
 
-async def _records(connection: Connection, user: str) -> AsyncGenerator[list[Record], None]:
-    blobs, holders = RemoteBlobs(connection.state_calls, user), dict[Reference, list[Record]]()
-    async with aclosing(_snapshot(connection, user)) as batches:
+async def _cluster_records(connection: Connection, user: str) -> AsyncGenerator[list[Record], None]:
+    blobs = RemoteBlobs(connection.state_calls, user)
+    async with aclosing(_records(_snapshot(connection, user), blobs.read_part)) as batches:
+        async for records in batches:
+            yield records
+    totals = await connection.shared(AsyncQuotasClient).history(("day", "task", "model"), user=user)
+    yield [{"type": "usage", **asdict(total), "user": user} for total in totals]
+
+
+async def _records(
+    snapshot: AsyncGenerator[ExportUserResponse, None], read_part: Callable[[str, int], Awaitable[bytes]]
+) -> AsyncGenerator[list[Record], None]:
+    holders: dict[Reference, list[Record]] = {}
+    async with aclosing(snapshot) as batches:
         async for batch in batches:
             records: list[Record] = [
                 {"type": "schedule", "name": name, "definition": MessageToDict(each, preserving_proto_field_name=True)}
@@ -93,11 +137,9 @@ async def _records(connection: Connection, user: str) -> AsyncGenerator[list[Rec
     # Blobs never change, so they are read after the snapshot is closed. One that was collected since raises Refused.
     for reference, records in holders.items():
         for index in range(reference.parts):
-            data = encode_data(await blobs.read_part(reference.id, index))
+            data = encode_data(await read_part(reference.id, index))
             yield [{"type": "part", "id": reference.id, "index": index, "data": data}]
         yield records
-    totals = await connection.shared(AsyncQuotasClient).history(("day", "task", "model"), user=user)
-    yield [{"type": "usage", **asdict(total), "user": user} for total in totals]
 
 
 async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse, None]:

@@ -26,7 +26,8 @@ from coordinator.features.schedules.status import timer_key
 from coordinator.features.threads import model as threads
 from coordinator.features.threads.spans import REWIND_TYPES, index_entry
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
-from coordinator.features.users.model import IMPORT_KEY, Contents
+from coordinator.features.users.links import reindex_links
+from coordinator.features.users.model import IMPORT_KEY, Contents, LinkOutcome
 
 WRITE_KEYS = 200
 WRITE_BYTES = 1 << 20
@@ -57,9 +58,12 @@ def verify(path: Path) -> Contents:
     return contents
 
 
-async def load(connection: Connection, path: Path, user: str, generation: int) -> None:
-    """Write a verified file to a user who has no data. Raises UserErased if the user is erased meanwhile."""
+async def load(connection: Connection, path: Path, user: str, generation: int) -> dict[str, LinkOutcome]:
+    """Write a verified file to a user who has no data, and return what became of the user's channel links.
 
+    Raises:
+        UserErased: The user was erased meanwhile.
+    """
     blobs, open_id = RemoteBlobs(connection.state_calls, user), ""
 
     async def write(*mutations: Mutation) -> None:
@@ -84,7 +88,9 @@ async def load(connection: Connection, path: Path, user: str, generation: int) -
             await blobs.finish(*step)
         else:
             await write(*step)
+    links = await reindex_links(connection, user)
     await write(Mutation(key=IMPORT_KEY, delete=True))
+    return links
 
 
 def _steps(path: Path, contents: Contents) -> Iterator[_Step]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Literal
 
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.quotas.usage import UsageTotal
@@ -10,6 +11,9 @@ from coordinator.features.users.file import Record
 
 IMPORT_KEY = f"{SYSTEM_PREFIX}user/import"
 """A hidden key that exists while an import is unfinished."""
+LinkOutcome = Literal["linked", "pending", "taken", "no_channel"]
+"""What became of an imported channel link: it works, its task has yet to run, or it was dropped because another user
+has the address or the app lacks the channel."""
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,8 @@ class Contents:
     workspaces: int = 0
     """0 or 1."""
     residents: int = 0
+    links: dict[str, LinkOutcome] = field(default_factory=dict, compare=False)
+    """After an import, what became of the user's link in each channel."""
 
     def add(self, record: Record) -> None:
         """Count a record."""

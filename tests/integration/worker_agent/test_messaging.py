@@ -5,6 +5,7 @@ What needs no cluster is in channels/test_conversations.py.
 
 import itertools
 import json
+import os
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ import pytest
 
 from coordinator.client import ClusterClient
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.features.users.file import read_records
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.forking import run_clusterctl
@@ -98,6 +100,53 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             logs = [each.read_text() for each in cluster.config_path.parent.glob("logs/*.log")]
             assert logs
             assert not any(BOT_TOKEN in each for each in logs)
+
+
+@pytest.mark.full
+def test_a_user_is_restored_from_a_backup_with_a_working_link(world: World, tmp_path: Path) -> None:
+    """The restored user has all that an export had. A copy does not take the address, unless its user is erased."""
+
+    def clusterctl(*arguments: str | Path) -> str:
+        done = run_clusterctl("--config", world.cluster.config_path, *arguments)
+        return " ".join((done.stdout + done.stderr).split())
+
+    def exported(user: str) -> list[Any]:
+        world.client.users.export(user, tmp_path / "export")
+        kept = ("log", "part", "blob", "large")
+        return [each for each in read_records(tmp_path / "export") if each["type"] in kept]
+
+    user, chat = world.linked()
+    copy = unique_name("copy")
+    backup = tmp_path / "backup"
+    assert world.ask(chat, "before").text == "echo: before"
+    world.client.blobs.put(user, "photo", os.urandom(100_000))
+    world.settle()
+    original = exported(user)
+    assert {"log", "part", "blob"} <= {each["type"] for each in original}
+    clusterctl("backup", "create", backup)
+    assert world.ask(chat, "after").text == "echo: after"
+
+    assert "has no data of user 'nobody'" in clusterctl("users", "restore", "nobody", backup, "--to", user, "--replace")
+    assert "already exists" in clusterctl("users", "restore", user, backup)
+    assert "belongs to another user" in clusterctl("users", "restore", user, backup, "--to", copy)
+    assert exported(copy) == original
+    assert world.run("channels.telegram.address", copy) is None
+    assert world.ask(chat, "still").text == "echo: still"
+    assert (world.said(user), world.said(copy)) == (["before", "after", "still"], ["before"])
+
+    world.settle()
+    assert "telegram: linked" in clusterctl("users", "restore", user, backup, "--replace")
+    assert world.ask(chat, "again").text == "echo: again"
+    assert world.said(user) == ["before", "again"]
+
+    world.settle()
+    world.client.users.export(user, tmp_path / "moved")
+    world.client.users.erase(user)
+    assert world.client.users.import_(copy, tmp_path / "moved", replace=True).links == {"telegram": "linked"}
+    assert world.ask(chat, "moved").text == "echo: moved"
+    assert world.said(copy) == ["before", "again", "moved"]
+    assert not world.client.users.show(user).exists
+    assert "no scheduled backups" in clusterctl("backup", "list")
 
 
 def test_link_list_and_unlink_with_the_cli(world: World) -> None:

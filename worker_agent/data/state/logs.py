@@ -13,23 +13,19 @@ user's space at once. Each change then sweeps a bounded number of rows, more tha
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Sequence
 
 from coordinator.api.v1.state_log_pb2 import LogHead, LogRow, LogTotals
-from coordinator.api.v1.state_pb2 import LogChange, LogPage, LogRange, Mutation
+from coordinator.api.v1.state_pb2 import LogChange, Mutation
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import LOG_PREFIX
-from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX, holds_log, holds_value
+from coordinator.common.model.log_rows import ROWS, TOTALS, TRASH, log_head_key, log_row_key, log_rows_prefix
+from coordinator.common.model.logs import LOG_MARKER, holds_log, holds_value
 from worker_agent.data.storage.interface import Reader, StateItem, UserSize
 
-TOTALS, HEAD, ROWS, TRASH = (LOG_PREFIX + name for name in ("totals", "head/", "rows/", "trash/"))
 ENTRY_OVERHEAD_BYTES = 32
 """Added to each entry's size, so that empty entries also reach the user's limit."""
 ROW_BYTES = 16 << 10
 """Only a row with a single entry is larger."""
-PAGE_BYTES = 1 << 20
-"""A page ends after the entry that reaches this size."""
 SWEEP_ROWS = 128
 SWEEP_BYTES = 256 << 10
 """What one write sweeps beyond the size of its own rows. It bounds the time on the loop that serves shards."""
@@ -51,29 +47,7 @@ def stored_size(totals: LogTotals | None) -> UserSize:
 
 def has_log(reader: Reader, user: str, keys: Sequence[str]) -> bool:
     """Return whether any of the keys holds a log."""
-    return bool(reader.get(user, [_head_key(key) for key in keys]))
-
-
-def read_page(reader: Reader, user: str, key: str, wanted: LogRange) -> LogPage | None:
-    """Return a page of a log, or None if the key holds no log."""
-    if not (found := reader.get(user, [_head_key(key)])):
-        return None
-    head = LogHead.FromString(found[0].value)
-    end = min(head.end, wanted.end) if wanted.HasField("end") else head.end
-    start = max(head.first, end - wanted.last if wanted.HasField("last") else wanted.start)
-    page = LogPage(id=head.id, first=head.first, end=head.end, start=start)
-    count, size_bytes = min(end - start, wanted.limit, PAGE_ENTRIES_MAX), 0
-    if count <= 0:
-        return page
-    step = min(count, 1 + PAGE_BYTES // head.row_bytes_max)
-    for item in _scan(reader, user, _row_key(head.id, start + 1), _log_prefix(head.id), step):
-        row = LogRow.FromString(item.value)
-        for value in row.values[start + len(page.values) - row.end :]:
-            page.values.append(value)
-            size_bytes += len(value)
-            if len(page.values) == count or size_bytes >= PAGE_BYTES:
-                return page
-    return page
+    return bool(reader.get(user, [log_head_key(key) for key in keys]))
 
 
 class LogWrite:
@@ -107,11 +81,11 @@ class LogWrite:
             InvalidRequest: It puts a value in a log, or uses a value as a log.
         """
         key = mutation.key
-        old = next(iter(self._reader.get(self._user, [_head_key(key)])), None)
+        old = next(iter(self._reader.get(self._user, [log_head_key(key)])), None)
         head = LogHead.FromString(old.value) if old else None
         if head is not None and (mutation.delete or mutation.replaces):
             self._totals.live_bytes -= head.end_offset - head.first_offset
-            self._trash[_suffix(_row_key(head.id, head.first + 1))] = _suffix(_log_prefix(head.id + 1))
+            self._trash[_suffix(log_row_key(head.id, head.first + 1))] = _suffix(log_rows_prefix(head.id + 1))
             head = None
         visible: Mutation | None = mutation
         if not mutation.HasField("log"):
@@ -130,7 +104,7 @@ class LogWrite:
         else:
             visible = Mutation(key=key, delete=True)
         if old or head is not None:
-            self._set(_head_key(key), old, None if head is None else head.SerializeToString())
+            self._set(log_head_key(key), old, None if head is None else head.SerializeToString())
         return visible
 
     def finish(self) -> None:
@@ -167,7 +141,7 @@ class LogWrite:
         if change.HasField("keep"):
             first = max(first, head.end + len(values) - change.keep)
         if first > head.first:
-            self._trash[_suffix(_row_key(head.id, head.first + 1))] = _suffix(_row_key(head.id, first + 1))
+            self._trash[_suffix(log_row_key(head.id, head.first + 1))] = _suffix(log_row_key(head.id, first + 1))
             if first < head.end:
                 head.first_offset = self._cut(head, first)
             else:
@@ -179,12 +153,12 @@ class LogWrite:
             head.end_offset += _size(batch)
             row = LogRow(values=batch, end=head.end, end_offset=head.end_offset).SerializeToString()
             head.row_bytes_max = max(head.row_bytes_max, len(row))
-            self._set(_row_key(head.id, head.end), None, row)
+            self._set(log_row_key(head.id, head.end), None, row)
         self._totals.live_bytes += head.end_offset - head.first_offset - live_bytes
 
     def _cut(self, head: LogHead, first: int) -> int:
         """Remove the entries before position `first` from the row that contains it, and return its offset."""
-        (item,) = self._reader.scan(self._user, _row_key(head.id, first + 1), _log_prefix(head.id), 1)
+        (item,) = self._reader.scan(self._user, log_row_key(head.id, first + 1), log_rows_prefix(head.id), 1)
         self._loaded_bytes += len(item.value)
         if self._loaded_bytes > TRIM_BYTES_MAX:
             raise InvalidRequest("the write trims too many logs with large entries; trim fewer at a time")
@@ -200,18 +174,6 @@ class LogWrite:
                 self._totals.stored_rows += sign
                 self._totals.stored_bytes += sign * (len(key.encode()) + len(each))
         self.rows[key] = value
-
-
-def _head_key(key: str) -> str:
-    return HEAD + hashlib.blake2b(key.encode(), digest_size=16).hexdigest()  # The key itself may leave no room.
-
-
-def _log_prefix(log_id: int) -> str:
-    return f"{ROWS}{log_id:012x}/"
-
-
-def _row_key(log_id: int, end: int) -> str:
-    return f"{_log_prefix(log_id)}{end:012x}"
 
 
 def _suffix(row_key: str) -> str:
@@ -231,11 +193,3 @@ def _batches(values: list[bytes]) -> Iterator[list[bytes]]:
         size_bytes += len(value) + ENTRY_OVERHEAD_BYTES
     if values:
         yield values[start:]
-
-
-def _scan(reader: Reader, user: str, from_key: str, prefix: str, step: int) -> Iterator[StateItem]:
-    while True:
-        yield from (items := reader.scan(user, from_key, prefix, step))
-        if len(items) < step:
-            return
-        from_key = items[-1].key + "\0"

@@ -28,7 +28,7 @@ from xxhash import xxh3_128_hexdigest
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.api.v1.state_log_pb2 import LogTotals
 from coordinator.common.config.settings import StateSettings
-from coordinator.common.model import KEY_BYTES_MAX, check_key
+from coordinator.common.model import KEY_BYTES_MAX, check_key, log_rows
 from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
@@ -186,7 +186,7 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
         return verdict
     visible = [mutation for mutation in request.mutations if mutation.key < SYSTEM_PREFIX]
     totals = logs.read_totals(reader, user) if visible else None
-    log_writes = [write for write in pending if logs.TOTALS in write.keys]
+    log_writes = [write for write in pending if log_rows.TOTALS in write.keys]
     changes_logs = any(mutation.HasField("log") for mutation in visible)
     if touching := _touching(pending if changes_logs else log_writes, visible):
         return WaitFor(touching)
@@ -477,7 +477,7 @@ def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadRespon
     """Read the existing keys from one snapshot. Raises InvalidRequest if the response would be too large."""
     keys = list(request.keys)
     with reader.transaction():
-        if request.HasField("log") and (page := logs.read_page(reader, request.user, keys[0], request.log)):
+        if request.HasField("log") and (page := log_rows.read_page(reader, request.user, keys[0], request.log)):
             return state_pb2.ReadResponse(log=page)
         if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from coordinator.api.v1 import user_pb2, user_pb2_grpc
@@ -11,13 +11,15 @@ from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Ti
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.features.blobs.layout import TRASH
+from coordinator.features.users.snapshot import export_user
 from worker_agent.data.blobs.store import BlobRows
 from worker_agent.data.shards.upkeep import DiskUpkeep
 from worker_agent.data.state.core import StateCore
+from worker_agent.data.state.generation import being_erased, read_generation
 from worker_agent.data.state.operations import CALL_TIMEOUT_S, request_deadline_s
 from worker_agent.data.state.routing import Routing
 from worker_agent.data.state.writes import check_user
-from worker_agent.data.users.export import export_user
+from worker_agent.data.storage.interface import Reader
 from worker_agent.data.users.rows import erase_step
 from worker_agent.runtime.cache.private import erase_entries
 from worker_agent.runtime.resources import SdkSettings
@@ -125,7 +127,14 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         check_user(request.user)
         scope = Routing(request_deadline_s(context.time_remaining()), is_forwarded=True)
         user = request.user
-        await self._core.send_snapshot(key_hash(user), scope, lambda snapshot, _: export_user(user, snapshot), send)
+        await self._core.send_snapshot(key_hash(user), scope, lambda snapshot, _: _export(user, snapshot), send)
+
+
+def _export(user: str, snapshot: Reader) -> Iterator[user_pb2.ExportUserResponse]:
+    generation = read_generation(snapshot, user)
+    if generation and generation.is_erasing:
+        raise being_erased(user)
+    yield from export_user(user, snapshot)
 
 
 def _check(user: str, generation: int) -> None:

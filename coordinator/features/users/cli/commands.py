@@ -17,11 +17,17 @@ from coordinator.common.console.table import facts
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.features.users.client import UsersClient
-from coordinator.features.users.model import Contents, UserSummary
+from coordinator.features.users.model import Contents, LinkOutcome, UserSummary
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 PURGE_WAIT_S = 15.0
 PURGE_POLL_S = 0.5
+LINK_TEXTS: dict[LinkOutcome, str] = {
+    "linked": "linked",
+    "pending": "the link is restored by a task that has not run yet; see `clusterctl tasks list`",
+    "taken": "not linked, because the address belongs to another user",
+    "no_channel": "not linked, because the app has no such channel; add it, then link the user again",
+}
 
 
 def summary_text(found: UserSummary) -> str:
@@ -53,7 +59,16 @@ def summary_text(found: UserSummary) -> str:
 
 def contents_text(contents: Contents) -> str:
     """Format what a file holds."""
-    return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in asdict(contents).items())
+    counts = asdict(contents)
+    del counts["links"]
+    return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
+
+
+def imported_text(user: str, contents: Contents) -> str:
+    """Format the result of an import."""
+    note = "; the schedules are paused" if contents.schedules else ""
+    links = [f"{escape(channel)}: {LINK_TEXTS[outcome]}" for channel, outcome in contents.links.items()]
+    return join_lines(f"imported {escape(user)} ({contents_text(contents)}){note}", *links)
 
 
 def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text: str, wait_s: float = 0) -> None:
@@ -77,7 +92,7 @@ def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text:
 
 @click.group(cls=Group)
 def users() -> None:
-    """Suspend one user, or show, export, import or erase everything that the cluster holds for them.
+    """Suspend one user, or show, export, import, restore or erase everything that the cluster holds for them.
 
     \b
     Examples:
@@ -169,8 +184,7 @@ def import_user(session: Session, user: str, file: Path, replace: bool) -> None:
       clusterctl users import ann ann.jsonl.gz --replace
     """
     contents = session.client(UsersClient).import_(user, file, replace=replace)
-    note = "; the schedules are paused" * bool(contents.schedules)
-    session.show(asdict(contents), lambda: f"imported {escape(user)} ({contents_text(contents)}){note}")
+    session.show(asdict(contents), lambda: imported_text(user, contents))
 
 
 @users.command("erase", short_help="Delete all data and tasks of USER.")

@@ -88,6 +88,10 @@ def check_recovery(old: LocalCluster, url: str, tmp_path: Path, photo: bytes) ->
         assert config.backup == old.config.backup
         with ClusterClient([config.masters[0].grpc_address], credentials=old.credentials()) as client:
             assert client.blobs.get("ann", "photo") == photo
+            restored = clusterctl(
+                "--config", served.config, "users", "restore", "ann", url, "--identity", key, "--to", "bo"
+            )
+            assert client.blobs.get("bo", "photo") == photo, restored.output
             client.state.put("ann", "key", b"new")
             assert (tmp_path / "ticks").read_text() == ticks
             assert clusterctl("--config", served.config, "resume").exit_code == 0
@@ -109,11 +113,13 @@ def test_backups_go_to_a_directory_through_a_failover(tmp_path: Path) -> None:
         (tmp_path / "mount").mkdir()
         first = wait_for_backup(url)
         assert first in clusterctl("--config", cluster.config_path, "users", "erase", "bob").output
+        assert first in clusterctl("--config", cluster.config_path, "backup", "list").output
         cluster.kill(cluster.wait_leader())
         wait_until(lambda: not client.users.backups("bob"), "the backups from before the erasure are deleted")
         wait_until(lambda: client.metrics.current()[""].get("backup_age"), "the new leader knows their age")
     *older, newest = (Path(url, backup.name) for backup in Location(url).backups())
     assert len(older) in (1, 2)
+    assert newest.name in clusterctl("backup", "list", url, "-o", "json").output
     assert b"PRIVATE KEY" not in newest.read_bytes()
     check_recovery(cluster, url, tmp_path, photo)
     shown = clusterctl("backup", "verify", newest, "--identity", tmp_path / "key", "-o", "json").output

@@ -10,6 +10,7 @@ import pytest
 from coordinator.api.v1.session_pb2 import ShardStats, ShardStatsReport
 from coordinator.api.v1.state_pb2 import LogChange, LogRange, Mutation, ReadRequest, WriteRequest
 from coordinator.common.config.settings import StateSettings
+from coordinator.common.model import log_rows
 from coordinator.common.model.errors import InvalidRequest, Refused
 from coordinator.common.model.logs import LOG_MARKER
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
@@ -65,7 +66,7 @@ async def test_a_put_and_an_append_in_flight_do_not_mix(ann: Ann, order: int) ->
         Mutation(key="a", put=LOG_MARKER),
         Mutation(key="a", log=LogChange(values=[b""] * 10_001)),
         Mutation(key="a", log=LogChange(values=[b"x" * ((1 << 20) + 1)])),
-        Mutation(key=logs.TOTALS, log=LogChange(values=[b"x"])),
+        Mutation(key=log_rows.TOTALS, log=LogChange(values=[b"x"])),
     ],
 )
 async def test_a_bad_write_changes_nothing(ann: Ann, mutation: Mutation) -> None:

@@ -1,4 +1,4 @@
-"""Read what an export contains from a snapshot of a user's shard. Pure."""
+"""Read what an export contains from a user's rows, in a snapshot of a shard or in a backup. Pure."""
 
 from __future__ import annotations
 
@@ -10,20 +10,19 @@ from coordinator.api.v1.thread_pb2 import Thread, ThreadPage, ThreadRow
 from coordinator.api.v1.user_pb2 import ExportUserResponse
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SYSTEM_PREFIX
+from coordinator.common.model.log_rows import Row, RowReader, read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
 from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, RESIDENT_PREFIX, WORKSPACE_KEY, parse_reference
 from coordinator.features.threads import model as threads
-from worker_agent.data.state import logs
-from worker_agent.data.state.bulk import BATCH_BYTES, BATCH_ITEMS
-from worker_agent.data.state.generation import being_erased, read_generation
-from worker_agent.data.storage.interface import Reader, StateItem
+
+BATCH_ITEMS = 256
+BATCH_BYTES = 256 << 10
+"""A batch ends at either limit. A worker builds them on its event loop, so they must be small."""
 
 
-def export_user(user: str, snapshot: Reader) -> Iterator[ExportUserResponse]:
-    """Yield a user's data in small batches. Raises Overloaded during an erasure, or CorruptData."""
-    if (generation := read_generation(snapshot, user)) and generation.is_erasing:
-        raise being_erased(user)
+def export_user(user: str, snapshot: RowReader) -> Iterator[ExportUserResponse]:
+    """Yield a user's data in small batches. Raises CorruptData."""
     for root in (*snapshot.get(user, [WORKSPACE_KEY]), *_items(snapshot, user, RESIDENT_PREFIX)):
         if reference := parse_reference(root.value):
             head = BlobHead.FromString(b"".join(each.value for each in snapshot.get(user, [HEAD + reference.id])))
@@ -48,7 +47,7 @@ def export_user(user: str, snapshot: Reader) -> Iterator[ExportUserResponse]:
             yield from _thread_pages(snapshot, user, row.thread)
 
 
-def _thread_pages(snapshot: Reader, user: str, thread: Thread) -> Iterator[ExportUserResponse]:
+def _thread_pages(snapshot: RowReader, user: str, thread: Thread) -> Iterator[ExportUserResponse]:
     page, size_bytes = ThreadPage(thread=thread), 0
     for item in _items(snapshot, user, f"{threads.EVENTS}{thread.id}/"):
         page.events.add().ParseFromString(item.value)
@@ -58,7 +57,7 @@ def _thread_pages(snapshot: Reader, user: str, thread: Thread) -> Iterator[Expor
             page, size_bytes = ThreadPage(thread=thread), 0
 
 
-def _items(snapshot: Reader, user: str, prefix: str) -> Iterator[StateItem]:
+def _items(snapshot: RowReader, user: str, prefix: str) -> Iterator[Row]:
     from_key = prefix
     while keys := [key for key in snapshot.keys(user, BATCH_ITEMS, prefix, from_key) if prefix or key < SYSTEM_PREFIX]:
         for key in keys:
@@ -66,10 +65,10 @@ def _items(snapshot: Reader, user: str, prefix: str) -> Iterator[StateItem]:
         from_key = keys[-1] + "\0"
 
 
-def _log_pages(snapshot: Reader, user: str, key: str) -> Iterator[ExportUserResponse]:
+def _log_pages(snapshot: RowReader, user: str, key: str) -> Iterator[ExportUserResponse]:
     start = 0
     while True:
-        page = logs.read_page(snapshot, user, key, LogRange(start=start, limit=PAGE_ENTRIES_MAX))
+        page = read_page(snapshot, user, key, LogRange(start=start, limit=PAGE_ENTRIES_MAX))
         if page is None or (not page.values and page.start < page.end):
             raise CorruptData(f"log {key!r} of user {user!r} has lost entries; restore a backup, or delete the log")
         yield ExportUserResponse(log_key=key, log=page)
