@@ -24,6 +24,7 @@ from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
 from coordinator.common.model.extras import check_extra
+from coordinator.common.rpc.locator import StrPath
 from coordinator.core.machine.backup import (
     RestoreOptions,
     check_restored_id,
@@ -355,6 +356,6 @@ def _next_steps(
     return [*lines, HOLD_NOTE, _resume_step(config), paragraph(note, "note: ")]
 
 
-def _resume_step(config: Path | None) -> str:
+def _resume_step(config: StrPath | None) -> str:
     config_flag = f" --config {config}" if config else ""
     return f"then, unless this is a trial: clusterctl{config_flag} resume"

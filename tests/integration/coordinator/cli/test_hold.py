@@ -89,13 +89,13 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
 
             client = copy.client(timeout_s=WAIT_S)
             counted = client.state.get("ann", "tick")
-            runs = client.schedules.get("often", user="ann").runs
+            last_run = client.schedules.get("often", user="ann").last_run
             running = client.tasks.handle(running.id)
             queued = client.tasks.submit("tick", user="dee")
 
             def signs_of_work() -> dict[str, bool]:
                 return {
-                    "schedule": client.schedules.get("often", user="ann").runs > runs,
+                    "schedule": client.schedules.get("often", user="ann").last_run != last_run,
                     "its task": client.state.get("ann", "tick") != counted,
                     "new task": bool(queued.get().attempts),
                     "interrupted task": len(running.get().attempts) > 1,

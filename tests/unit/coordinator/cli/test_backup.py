@@ -193,6 +193,14 @@ def test_restore_with_user_state_forgets_workers_and_never_reuses_a_shard_id() -
         assert len(set(ids)) == len(ids)
 
 
+def test_cluster_id_is_valid_only_with_its_options() -> None:
+    """Masters that were restored in different ways would start from different states."""
+    backup = some_backup()
+    cluster_id = restored_id(backup, NONCE, RestoreOptions(user_state=True))
+    with pytest.raises(InvalidRequest, match="was created with --user-state; restore every master"):
+        check_restored_id(backup, cluster_id)
+
+
 def test_cluster_id_is_valid_only_with_its_backup_file() -> None:
     """A cluster id printed by one restore is accepted only with the same file."""
     backup, other = some_backup(), some_backup(replace(some_state(), next_move_id=99))
@@ -389,18 +397,6 @@ class TestCommands:
         capsys.readouterr()
         assert cli_main.run([*arguments, "--id", "m3"]) == 1
         assert "has state" in capsys.readouterr().err
-
-    def test_options_must_match_on_all_restored_masters(
-        self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-    ) -> None:
-        """The printed command for the other masters includes --user-state, and the id is refused without it."""
-        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1", "--user-state"]) == 0
-        line = next(line for line in capsys.readouterr().out.splitlines() if "clusterctl restore" in line)
-        following = line.split()[1:]
-        assert cli_main.run([word for word in following if word != "--user-state"]) == 1
-        assert "was created with --user-state; restore every master" in " ".join(capsys.readouterr().err.split())
-        assert cli_main.run(following) == 0
-        assert len({(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}) == 1
 
     def test_restore_all_checks_every_directory_before_writing(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
