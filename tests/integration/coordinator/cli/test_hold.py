@@ -48,7 +48,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
     ):
         client = old.client()
         client.cron.apply([job])
-        client.alerts.apply([records.AlertRule(name="always", condition="shards_unavailable >= 0")])
+        client.alerts.apply([records.AlertRule(name="always", condition="shards_unavailable >= 0", channels=["slack"])])
         client.schedules.create("often", "tick", user="ann", every_s=1)
         client.users.suspend("bob")
         suspended = client.tasks.submit("tick", user="bob")
@@ -61,7 +61,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
 
         def change(config: ClusterConfig) -> ClusterConfig:
             source = SourceSettings("queue", f"redis://127.0.0.1:{broker.getsockname()[1]}", tasks=("tick",))
-            channel = ChannelSettings("pager", f"json://127.0.0.1:{pager.getsockname()[1]}/")
+            channel = ChannelSettings("slack", f"json://127.0.0.1:{pager.getsockname()[1]}/")
             recipient = str(pyrage.x25519.Identity.generate().to_public())
             return replace(
                 config,
@@ -70,7 +70,7 @@ def test_a_restored_copy_is_idle_until_it_is_resumed(tmp_path: Path) -> None:
                 tasks=replace(config.tasks, sources=(source,), lease_s=4),
                 alerts=AlertSettings(interval_s=0.2, group_wait_s=0, channels=(channel,)),
                 backup=BackupSettings(str(backups), (recipient,)),
-                scaling=ScalingSettings((PoolScalingSettings("new", instances_min=1),)),
+                scaling=ScalingSettings((PoolScalingSettings("other", instances_min=2),)),
                 provisioner=replace(config.provisioner, app=APP),
             )
 
