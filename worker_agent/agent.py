@@ -21,7 +21,7 @@ import logging
 import random
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -134,11 +134,13 @@ class WorkerAgent:
         accepted_cluster_id: str = "",
         config_source: Path | None = None,
         env_file: EnvironmentFile | None = None,
+        load_config: Callable[[Mapping[str, str]], ClusterConfig] | None = None,
     ) -> None:
         self._config = config
         self._settings = settings
         self._config_source = config_source
         self._env_file = env_file
+        self._load_config = load_config
         self._clock = clock or SystemClock()
         self._cluster_clock = ClusterClock(self._clock)
         self._rng = rng or random.Random()
@@ -248,6 +250,7 @@ class WorkerAgent:
                 credentials.loaded.leaf.constraints if credentials else None,
                 self._confinement,
                 env_file=self._env_file,
+                load_config=self._load_config,
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()

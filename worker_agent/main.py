@@ -11,7 +11,7 @@ import gc
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
+from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.priority import lower_priority
 from coordinator.common.runtime.reload import Reloader
@@ -134,7 +135,9 @@ def main(
             settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
         raise_open_file_limit()
-        load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
+        # A deployment may replace the working directory, so a relative path would lead into the old one.
+        named_path = Path(named_working_directory(), config_path) if config_path else None
+        load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, named_path)
         source = Path(config.data_directory).with_name("join.json") if join else config_path
         end = _run(config, settings, accept_cluster, load_config, source, env_file)
     except (CoordinatorError, OSError) as error:
@@ -147,11 +150,14 @@ def main(
     _log.info("worker %s ended: %s", worker_id, end.reason)
 
 
-def _join(addresses: str, token: str, worker_id: str, directory: Path | None) -> ClusterConfig:
+def _join(
+    addresses: str, token: str, worker_id: str, directory: Path | None, environment: Mapping[str, str] = os.environ
+) -> ClusterConfig:
     from coordinator.common.rpc.locator import state_directory
     from coordinator.features.auth.enrolment.join import join_cluster
 
-    return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
+    directory = directory or state_directory() / "workers" / worker_id
+    return join_cluster(addresses, token, worker_id, directory, environment=environment)
 
 
 def _with_certified_constraints(config: ClusterConfig, settings: WorkerSettings) -> WorkerSettings:
@@ -175,7 +181,7 @@ def _run(
     config: ClusterConfig,
     settings: WorkerSettings,
     accept_cluster: str,
-    load_config: Callable[[], ClusterConfig],
+    load_config: Callable[[Mapping[str, str]], ClusterConfig],
     source: Path | None,
     env_file: EnvironmentFile | None,
 ) -> End:
@@ -187,11 +193,11 @@ async def _run_agent(
     config: ClusterConfig,
     settings: WorkerSettings,
     accept_cluster: str,
-    load_config: Callable[[], ClusterConfig],
+    load_config: Callable[[Mapping[str, str]], ClusterConfig],
     source: Path | None,
     env_file: EnvironmentFile | None,
 ) -> End:
-    reloader = Reloader(load_config)
+    reloader = Reloader(partial(load_config, os.environ))
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
     from worker_agent.agent import WorkerAgent
 
@@ -199,7 +205,14 @@ async def _run_agent(
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster, config_source=source, env_file=env_file)
+    agent = WorkerAgent(
+        config,
+        settings,
+        accepted_cluster_id=accept_cluster,
+        config_source=source,
+        env_file=env_file,
+        load_config=load_config,
+    )
     on_stop_signal(lambda name: agent.request_stop(f"received {name}", is_hurried=name == "SIGINT"))
     background = [asyncio.create_task(reloader.run(agent.reload))]
     if settings.stateless:

@@ -2494,6 +2494,9 @@ class ReloadProgress(Record, proto="app.ReloadProgress"):
     """The worker's app at this moment. It has the new version only in the last stage."""
     failing_checks: Sequence[str] = field(default_factory=list)
     """In the last stage: the health checks that fail, as they did with the old version."""
+    needs_restart: Sequence[str] = field(default_factory=list)
+    """In the last stage: the CLUSTER__ variables that have changed in the worker's --env-file, and that only a
+    restart applies."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

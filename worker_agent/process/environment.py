@@ -3,10 +3,10 @@
 import ctypes
 import os
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.runtime.sources import TERMINAL_VARIABLE
 
@@ -27,18 +27,8 @@ def is_secret(name: str) -> bool:
     return name.upper() in SECRET_VARIABLES or name.upper().startswith(PREFIX)
 
 
-def without_secrets() -> dict[str, str]:
-    """Return this process's environment without secrets."""
-    return {name: value for name, value in os.environ.items() if not is_secret(name)}
-
-
-def read_app_environment(env_file: EnvironmentFile | None) -> dict[str, str]:
-    """Return the environment for a new version of the app: with `--env-file` as it is now, and without secrets.
-
-    Raises:
-        ConfigError: The file cannot be read. The message has none of its values.
-    """
-    environment = env_file.read_environment() if env_file else os.environ
+def without_secrets(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return an environment without secrets."""
     return {name: value for name, value in environment.items() if not is_secret(name)}
 
 

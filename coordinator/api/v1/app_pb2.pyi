@@ -169,6 +169,7 @@ class ReloadProgress(_message.Message):
     STAGE_FIELD_NUMBER: _builtins.int
     APP_FIELD_NUMBER: _builtins.int
     FAILING_CHECKS_FIELD_NUMBER: _builtins.int
+    NEEDS_RESTART_FIELD_NUMBER: _builtins.int
     stage: Global___ReloadStage.ValueType
     """The stage."""
     @_builtins.property
@@ -179,16 +180,23 @@ class ReloadProgress(_message.Message):
     def failing_checks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In the last stage: the health checks that fail, as they did with the old version."""
 
+    @_builtins.property
+    def needs_restart(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In the last stage: the CLUSTER__ variables that have changed in the worker's --env-file, and that only a restart
+        applies.
+        """
+
     def __init__(
         self,
         *,
         stage: Global___ReloadStage.ValueType = ...,
         app: Global___WorkerApp | None = ...,
         failing_checks: _abc.Iterable[_builtins.str] | None = ...,
+        needs_restart: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["app", b"app"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "failing_checks", b"failing_checks", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "failing_checks", b"failing_checks", "needs_restart", b"needs_restart", "stage", b"stage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

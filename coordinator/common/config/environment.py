@@ -1,6 +1,7 @@
 """Environment overrides: `CLUSTER__SESSION__HEARTBEAT_S=0.2` sets `heartbeat_s` in `[session]`."""
 
 import os
+from collections.abc import Mapping
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.schema import Table
@@ -23,11 +24,13 @@ def override_values() -> set[str]:
     return {value for name, value in os.environ.items() if name.upper().startswith((PREFIX, CONSUL_TOKEN_VARIABLE))}
 
 
-def apply_overrides(document: Table, report: Report) -> None:
+def apply_overrides(document: Table, report: Report, environment: Mapping[str, str]) -> None:
     """Merge the overrides into `document` as strings, and record in `report` which variable set each key."""
-    if token := os.environ.get(CONSUL_TOKEN_VARIABLE):
-        _merge(document, {"discovery": {"consul": {"token": token}}}, report, (), CONSUL_TOKEN_VARIABLE)
-    if any(name.upper().startswith(PREFIX) for name in os.environ):
+    token = environment.get(CONSUL_TOKEN_VARIABLE)
+    if token:
+        overrides: Table = {"discovery": {"consul": {"token": token}}}
+        _merge(document, overrides, report, environment=environment, variable=CONSUL_TOKEN_VARIABLE)
+    if any(name.upper().startswith(PREFIX) for name in environment):
         # Imported here because it adds 30 ms to every command, and most run without overrides.
         from pydantic_settings import BaseSettings, EnvSettingsSource
 
@@ -41,21 +44,31 @@ def apply_overrides(document: Table, report: Report) -> None:
 
         # Calling the source itself would also read an unrelated variable named CLUSTER.
         source = StringSource(Overrides)
-        _merge(document, source.explode_env_vars("cluster", Overrides.model_fields["cluster"], source.env_vars), report)
+        lowercase = {name.lower(): value for name, value in environment.items()}
+        overrides = source.explode_env_vars("cluster", Overrides.model_fields["cluster"], lowercase)
+        _merge(document, overrides, report, environment=environment)
 
 
-def _merge(table: Table, overrides: Table, report: Report, parent: KeyPath = (), variable: str = "") -> None:
+def _merge(
+    table: Table,
+    overrides: Table,
+    report: Report,
+    *,
+    environment: Mapping[str, str],
+    parent: KeyPath = (),
+    variable: str = "",
+) -> None:
     for name, value in overrides.items():
         key = next((key for key in table if key.lower() == name), name)
         path = (*parent, key)
         if isinstance(value, dict) and isinstance(table.get(key), dict):
-            _merge(table[key], value, report, path, variable)
+            _merge(table[key], value, report, environment=environment, parent=path, variable=variable)
             continue
         prefix = PREFIX + "__".join(map(str, path)).upper() + "__"
-        report.variables[path] = variable or min(n for n in os.environ if f"{n.upper()}__".startswith(prefix))
+        report.variables[path] = variable or min(n for n in environment if f"{n.upper()}__".startswith(prefix))
         if not isinstance(value, dict):
             table[key] = value
         elif key in table:
             report.reject(path, "is not a table, so its keys cannot be overridden; edit the file instead")
         else:
-            _merge(table.setdefault(key, {}), value, report, path, variable)
+            _merge(table.setdefault(key, {}), value, report, environment=environment, parent=path, variable=variable)

@@ -10,7 +10,7 @@ import os
 import pathlib
 import re
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from coordinator.common.config.diagnostics import Report
@@ -59,14 +59,14 @@ def find_daemon_config(argument: pathlib.Path | None) -> pathlib.Path | None:
     return None if defines_masters() and not os.path.exists(CONFIG_NAME) else pathlib.Path(CONFIG_NAME)
 
 
-def load(path: pathlib.Path | None) -> ClusterConfig:
+def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ) -> ClusterConfig:
     """Read a file, apply environment overrides and resolve directories relative to the file. Raises ConfigError.
 
     With None, read only the environment, and resolve directories relative to the working directory.
     """
     if path is None:
         document, report = Table(), Report("environment")
-        apply_overrides(document, report)
+        apply_overrides(document, report, environment)
         return _resolve_paths(_read(document, report), pathlib.Path.cwd())
     try:
         content = path.read_bytes()
@@ -81,7 +81,7 @@ def load(path: pathlib.Path | None) -> ClusterConfig:
         line = content.count(b"\n", 0, error.start) + 1
         byte = content[error.start]
         raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
-    return _resolve_paths(parse(text, str(path), use_environment=True), path.parent.resolve())
+    return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
 
 
 def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
@@ -94,16 +94,16 @@ def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig
     )
 
 
-def parse(text: str, source: str, *, use_environment: bool = False) -> ClusterConfig:
-    """Parse TOML text. `source` is the file name to use in errors. Raises ConfigError."""
+def parse(text: str, source: str, *, environment: Mapping[str, str] | None = None) -> ClusterConfig:
+    """Parse TOML text, with the overrides in `environment`. `source` names the file in errors. Raises ConfigError."""
     try:
         document = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
         # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
         raise ConfigError([_syntax_problem(text, source, error)]) from None
     report = Report(source, text + "\n")
-    if use_environment:
-        apply_overrides(document, report)
+    if environment:
+        apply_overrides(document, report, environment)
     return _read(document, report)
 
 
@@ -220,4 +220,4 @@ def _syntax_problem(text: str, source: str, error: Exception) -> str:
 def config_without_cluster() -> ClusterConfig:
     """Return the defaults, changed by variables such as CLUSTER__LLM__MODEL, for a command that needs no cluster."""
     smallest = 'masters.m1 = {grpc_address = "localhost:1", peer_address = "localhost:2", http_address = "localhost:3"}'
-    return parse(smallest, "environment", use_environment=True)
+    return parse(smallest, "environment", environment=os.environ)

@@ -45,9 +45,9 @@ def reload(session: Session, worker_ids: tuple[str, ...], grace_s: float, wait_s
 
     First it rehearses the new code on this machine, as `clusterctl rehearse` does, and stops if a task would pause.
 
-    Reloads the named workers, or all that run an app, one at a time. Each one imports the app with its libraries and
-    its --env-file, runs the startup hooks and health checks, and then gives the new version all new tasks. If any of
-    that fails, the old version goes on, and the remaining workers are left alone.
+    Reloads the named workers, or all that run an app, one at a time. Each one imports the app with its libraries, its
+    --env-file and its [llm] settings, runs the startup hooks and health checks, and then gives the new version all new
+    tasks. If any of that fails, the old version goes on, and the remaining workers are left alone.
 
     To roll back, restore the files and reload again.
 
@@ -109,6 +109,9 @@ def _reload_worker(session: Session, old: records.WorkerApp, *, grace_s: float, 
                 old = progress.app
             text = _describe(progress, old, elapsed_s=time.monotonic() - started_s)
             session.show_item(progress, f"{old.worker_id}: {text}")
+            if progress.needs_restart:
+                names = ", ".join(progress.needs_restart)
+                echo(f"warning: {old.worker_id} needs a restart to apply the change of {names}", err=True)
     except TimedOut:
         raise TimedOut(
             f"{old.worker_id} has not started the new version within {wait_s:g} s, and abandons it; "

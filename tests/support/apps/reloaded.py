@@ -40,6 +40,11 @@ async def describe(ctx: Context, crash: bool = False) -> list[object]:
     return [WORD, pricing.PRICE, os.environ.get("GREETING")]
 
 
+@app.task
+async def ask(ctx: Context) -> str:
+    return (await ctx.llm.chat("Name a fjord.")).text
+
+
 @app.task(pool="chat")
 async def talk(ctx: Context) -> str:
     for number in range(5):

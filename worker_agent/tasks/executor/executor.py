@@ -48,7 +48,7 @@ from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, 
 from worker_agent.tasks.executor.registration import Registration
 from worker_agent.tasks.executor.reload import Reloader
 from worker_agent.tasks.executor.residents import Residents
-from worker_agent.tasks.executor.source import AppSource
+from worker_agent.tasks.executor.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.stream import Streams
 from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.tasks.executor.terminal import Terminal
@@ -83,6 +83,7 @@ class Executor:
         constraints: WorkerConstraints | None,
         confinement: Confinement = NO_CONFINEMENT,
         env_file: EnvironmentFile | None = None,
+        load_config: LoadConfig | None = None,
     ) -> None:
         self._constraints = constraints
         self.hash_seed = config.tasks.hash_seed
@@ -100,11 +101,11 @@ class Executor:
         self._directory = sdk.directory
         self.recorded = RecordedMetrics(clock.monotonic())
         self._supervisor = Supervisor(
-            settings=settings, sdk=sdk, recorded=self.recorded, on_change=self._send_status, confinement=confinement
+            settings=settings, recorded=self.recorded, on_change=self._send_status, confinement=confinement
         )
         self._checks = AppChecks(self._supervisor)
         self._registration = Registration(settings, cluster, constraints=constraints, on_entry=self._adopt)
-        self._source = AppSource(env_file)
+        self._source = AppSource(sdk, env_file, load_config)
         self._code: CodeSnapshot | None = None
         """The version that gets new attempts."""
         self._reloads = 0

@@ -69,7 +69,6 @@ from worker_agent.runtime.requests import (
     SettleTokens,
     Submit,
 )
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
 from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
@@ -202,7 +201,6 @@ class HandlerProcess:
         *,
         settings: WorkerSettings,
         environment: AppEnvironment,
-        sdk: SdkSettings,
         recorded: RecordedMetrics,
         watchdog: Watchdog,
         on_change: Callable[[], None],
@@ -211,7 +209,6 @@ class HandlerProcess:
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
         self._settings = settings
-        self._sdk = sdk
         self._is_spare = is_spare
         self._recorded = recorded
         self._watchdog = watchdog
@@ -264,7 +261,7 @@ class HandlerProcess:
             if self._channel is not None:  # The process reads the snapshot before any command.
                 content = code.content.encode() if code else b""
                 self._channel.write(len(content).to_bytes(4) + content)
-            encoded, pools = await self._set_up(Load(self._sdk))
+            encoded, pools = await self._set_up(Load(self.environment.sdk))
             paths = await self._set_up(ListWebhooks())
             if code is None:
                 taken: CodeSnapshot = await self._set_up(TakeSnapshot())
@@ -508,7 +505,8 @@ class HandlerProcess:
             **dict(self._confinement.variables),
             **dict.fromkeys(TEMPORARY_VARIABLES, self.temporary),
             ENDPOINT_VARIABLE: f"{port}:{self._token}",
-            "PYTHONHASHSEED": str(self._sdk.hash_seed),  # A replay must iterate over a set in the same order.
+            # A replay must iterate over a set in the same order.
+            "PYTHONHASHSEED": str(self.environment.sdk.hash_seed),
         }
         directory = self.environment.directory
         confinement = await in_thread(self._confinement.protecting_app, self._settings.app, directory)

@@ -74,7 +74,7 @@ class Reloader:
             self._has_begun.set()
             try:
                 yield self._progress(app_pb2.RELOAD_STAGE_IMPORTING)
-                environment = await in_thread(self._source.read)
+                environment = await in_thread(self._source.read_for_reload)
                 with self._supervisor.candidate(environment) as candidate:
                     app = await candidate.load()
                     request = self._registration.request_for(app)
@@ -92,7 +92,7 @@ class Reloader:
                 _log.warning("reload failed: %s", error)
                 raise Refused(RefusalReason.PRECONDITION, str(error)) from None
         _log.info("reloaded the app: version %s", app.code.version)
-        yield self._progress(app_pb2.RELOAD_STAGE_SERVING, failing_checks)
+        yield self._progress(app_pb2.RELOAD_STAGE_SERVING, failing_checks, environment.needs_restart)
 
     def excluded(self) -> AbstractAsyncContextManager[None]:
         """Return a context in which no reload runs."""
@@ -130,6 +130,11 @@ class Reloader:
         return failing
 
     def _progress(
-        self, stage: app_pb2.ReloadStage.ValueType, failing_checks: Sequence[str] = ()
+        self,
+        stage: app_pb2.ReloadStage.ValueType,
+        failing_checks: Sequence[str] = (),
+        needs_restart: Sequence[str] = (),
     ) -> app_pb2.ReloadProgress:
-        return app_pb2.ReloadProgress(stage=stage, app=self._instance.describe_app(), failing_checks=failing_checks)
+        return app_pb2.ReloadProgress(
+            stage=stage, app=self._instance.describe_app(), failing_checks=failing_checks, needs_restart=needs_restart
+        )

@@ -20,7 +20,6 @@ from coordinator.common.runtime.backoff import Backoff
 from worker_agent.handler.commands import SPARE_OUTDATED, CodeSnapshot, ForgetUser
 from worker_agent.process.confinement.plan import Confinement
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.executor.candidate import SHARED, WEBHOOKS, Candidate, group_sizes
 from worker_agent.tasks.executor.isolation import IsolatedProcesses
 from worker_agent.tasks.executor.outdated import OutdatedProcesses
@@ -45,14 +44,12 @@ class Supervisor:
         self,
         *,
         settings: WorkerSettings,
-        sdk: SdkSettings,
         recorded: RecordedMetrics,
         on_change: Callable[[], None],
         confinement: Confinement,
     ) -> None:
         """Create a supervisor that calls `on_change` when `is_ready` may have changed."""
         self._settings = settings
-        self._sdk = sdk
         self._recorded = recorded
         self._on_change = on_change
         self._confinement = confinement
@@ -327,7 +324,6 @@ class Supervisor:
         process = HandlerProcess(
             settings=self._settings,
             environment=environment,
-            sdk=self._sdk,
             recorded=self._recorded,
             watchdog=self._watchdog,
             on_change=self._notify,

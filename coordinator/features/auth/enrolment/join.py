@@ -9,8 +9,9 @@ from __future__ import annotations
 import http.client
 import json
 import logging
+import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -67,7 +68,9 @@ class _Saved:
         write_durably(path, json.dumps(asdict(self)).encode())
 
 
-def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path) -> ClusterConfig:
+def join_cluster(
+    addresses: str, token_text: str, node_id: str, directory: Path, *, environment: Mapping[str, str] = os.environ
+) -> ClusterConfig:
     """Enrol a worker if necessary, and return its configuration with environment overrides.
 
     Args:
@@ -105,7 +108,7 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
         if not saved.toml:
             raise
         _log.warning("%s; using the saved configuration", error)
-    config = parse(saved.toml, "the masters' configuration", use_environment=True)
+    config = parse(saved.toml, "the masters' configuration", environment=environment)
     saved.grpc_addresses = [master.grpc_address for master in config.masters]
     if saved != _read_saved(path, node_id):  # A full disk must not prevent a restart.
         saved.write(path)

@@ -1,6 +1,7 @@
 """What can be checked without a cluster: links, the form of every sample, and the site's build."""
 
 import ast
+import os
 import re
 import shlex
 import subprocess
@@ -95,7 +96,7 @@ def check_script(script: str) -> None:
         with pytest.MonkeyPatch.context() as patch:
             for name, value in variables:
                 patch.setenv(name, value)
-            parse("" if "__MASTERS__" in script else MASTER, "variables", use_environment=True)
+            parse("" if "__MASTERS__" in script else MASTER, "variables", environment=os.environ)
 
 
 def check_sample(sample: Sample) -> None:

@@ -28,6 +28,7 @@ from tests.support.cluster import Cluster, unique_name
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.testing import StandInModel
 
 SOURCE = Path(apps.__file__).with_name("reloaded.py").read_text()
 TWO = SOURCE.replace('"one"', '"two"')
@@ -213,6 +214,39 @@ def test_a_reload_brings_libraries_and_variables_and_nothing_else_does(site: Sit
     assert site.call("describe") == ["one", 20, None]
     app = site.client.deployments.get("w1")
     assert (app.app, app.directory, app.env_file) == ("shop:app", str(site.current), str(site.env_file))
+
+
+@pytest.mark.full
+def test_a_reload_changes_the_model_and_names_the_variables_that_need_a_restart(site: Site) -> None:
+    """The model comes from the file or from a variable, and a failed reload changes nothing."""
+    config_path = site.cluster.config_path
+    original = config_path.read_text()
+
+    def reload_with(*variables: str) -> tuple[int, str]:
+        site.write(variables="\n".join([*provider, *variables]))
+        return site.reload()
+
+    with StandInModel(default=lambda request: request.model) as model:
+        provider = [f"{name}={value}" for name, value in model.environment.items()]
+        try:
+            config_path.write_text(f'{original}\n[llm]\nmodel = "from-the-file"\n')
+            status, said = reload_with(
+                "CLUSTER__LLM__MODEL=anthropic:claude-sonnet-4-5", "CLUSTER__LOGGING__LEVEL=error"
+            )
+            assert status == 0, said
+            assert "warning: w1 needs a restart to apply the change of CLUSTER__LOGGING__LEVEL\n" in said
+            assert site.call("ask") == "claude-sonnet-4-5"
+
+            for variable, reason in ("CLUSTER__LLM__MODLE=x", "MODLE"), ("CLUSTER__LLM__API_KEY_FILE=key", "restart"):
+                status, said = reload_with(variable)
+                assert (status, reason in said) == (1, True), said
+            assert site.call("ask") == "claude-sonnet-4-5"
+
+            status, said = reload_with()
+            assert (status, "restart" in said) == (0, False), said
+            assert site.call("ask") == "from-the-file"
+        finally:
+            config_path.write_text(original)
 
 
 @pytest.mark.full

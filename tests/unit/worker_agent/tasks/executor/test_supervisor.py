@@ -14,7 +14,7 @@ from worker_agent.tasks.executor.process import ProcessLimits
 
 
 def make_supervisor() -> supervisor.Supervisor:
-    return supervisor.Supervisor(settings=Mock(), sdk=Mock(), recorded=Mock(), on_change=Mock(), confinement=Mock())
+    return supervisor.Supervisor(settings=Mock(), recorded=Mock(), on_change=Mock(), confinement=Mock())
 
 
 async def test_replacement_continues_after_any_error(monkeypatch: pytest.MonkeyPatch) -> None:
