@@ -36,6 +36,11 @@ RESIDENT_CURSOR_SEPARATOR = "/"
 NEVER_MS = 10**14
 """A time in the far future that means "never", for example as the expiry of a task that has waited."""
 ERROR_CHARS_MAX = 1_024
+NO_INSTANCE_ADVICE = (
+    "the app may have failed to load, which `clusterctl status` shows; "
+    "otherwise start a worker with --app, unless the pool is autoscaled"
+)
+"""For operators. A worker whose app cannot load offers nothing, so a dispatcher cannot tell it from a missing one."""
 CAUSE = "; cause: "
 """Precedes the cause in the waiting reason of a task that is paused or in an outage. User tokens do not see the
 cause."""

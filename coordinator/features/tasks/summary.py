@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
 from coordinator.common.model.formatting import format_names
-from coordinator.features.tasks.model import CLASSES, QUEUES
+from coordinator.features.tasks.model import CLASSES, NO_INSTANCE_ADVICE, QUEUES
 from coordinator.features.tasks.router import describe_silent
 
 T = TypeVar("T")
@@ -143,8 +143,7 @@ def _pool(dispatchers: Sequence[PoolStats], silent_shards: Sequence[int]) -> Poo
     problems = [describe_incomplete(silent_shards)] if silent_shards else []
     # An idle pool may have scaled to zero on purpose.
     if not slots and (ready := sum(queue.ready for queue in queues)):
-        start = "start a worker with --app, unless the pool is autoscaled"
-        advice = f"see `clusterctl pools show {dispatchers[0].pool}`" if offers else start
+        advice = f"see `clusterctl pools show {dispatchers[0].pool}`" if offers else NO_INSTANCE_ADVICE
         problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
     elif unoffered := sum((Counter(each.unoffered) for each in dispatchers), Counter[str]()):
         problems.append(

@@ -6,6 +6,7 @@ Invariant: the part of a reason before its first "; " names no user and gives no
 from __future__ import annotations
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.features.tasks.model import NO_INSTANCE_ADVICE
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.routing import count_free_slots, unfit_reason
@@ -34,8 +35,7 @@ def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
         if not candidates:
             return f"its resident runs on {entry.instance_id}, which does not offer {entry.name} in pool {pool.name}"
     if not candidates:
-        advice = "start a worker with --app, unless the pool is autoscaled"
-        return f"no instance in pool {pool.name} offers {entry.name}; {advice}"
+        return f"no instance in pool {pool.name} offers {entry.name}; {NO_INSTANCE_ADVICE}"
     reasons = []
     for offer in candidates:
         reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry)

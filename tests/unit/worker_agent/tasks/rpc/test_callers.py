@@ -41,6 +41,13 @@ def test_a_wait_reason_does_not_count_other_users_tasks(fleet: Fleet) -> None:
     assert caller.redact(TaskInfo(waiting_reason="it awaits the result of task x")).waiting_reason.endswith("result")
 
 
+def test_only_an_operator_reads_that_the_app_may_have_failed_to_load(fleet: Fleet) -> None:
+    task = publish(fleet.task(fleet.submit(user="ann")))
+    assert "the app may have failed to load, which `clusterctl status` shows" in task.waiting_reason
+    for_user = Caller("token", "web", Scope("ann")).redact(task)
+    assert for_user.waiting_reason == f"no instance in pool {POOL} offers work"
+
+
 @pytest.mark.parametrize("fields", [{"is_committed": True}, {"schedule": "beat"}, {"caller_id": "a"}, {"id": "a"}])
 def test_a_caller_cannot_pose_as_an_owner(fields: dict[str, Any]) -> None:
     """It would skip validation, hold up a schedule, or take another task's place."""
