@@ -126,3 +126,45 @@ async def test_a_patch_is_skipped_by_the_tasks_that_have_passed_it(is_old: bool)
 
     await deploy((nothing if is_old else patched, patched), (patched, patched))
     assert set(answers) == {not is_old}
+
+
+@pytest.mark.parametrize("is_named", [False, True], ids=["in turn", "by id"])
+async def test_the_tasks_from_before_and_after_a_forced_step_all_finish(is_named: bool) -> None:
+    """The way out that the guide to rehearsals gives. Each task runs the step at most once."""
+    app = App()
+    checked: list[str] = []
+    version = "old"
+
+    @app.task
+    async def ship(ctx: Context, order: str) -> str:
+        if version == "named":
+            is_checked = ctx.task_id in {forced} or await ctx.patched("fraud check")
+        elif version == "patched":
+            is_checked = await ctx.patched("fraud check")
+        else:
+            is_checked = version == "unconditional"
+        if is_checked:
+            await ctx.step("check", checked.append, order)
+        await ctx.wait_for("paid")
+        return order
+
+    async def finish(task_id: str) -> str:
+        await tester.signal(task_id, "paid")
+        return await tester.result(task_id)
+
+    async with AppTester(app) as tester:
+        old = await tester.start("ship", {"order": "old"})
+        version = "unconditional"
+        forced = await tester.start("ship", {"order": "forced"})
+        unsaved = await tester.start("ship", {"order": "unsaved"})
+        version = "patched"
+        new = await tester.start("ship", {"order": "new"})
+        with pytest.raises(TaskFailed, match="NonDeterministic"):  # A cluster would pause it.
+            await finish(unsaved)
+        if is_named:
+            version = "named"
+        assert await finish(old) == "old"
+        if not is_named:
+            version = "unconditional"
+        assert [await finish(forced), await finish(new)] == ["forced", "new"]
+    assert checked == ["forced", "unsaved", "new"]
