@@ -165,7 +165,6 @@ class Runner:
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = Context(invocation, runtime, replay, self._resources, inbox, meter)
         context._is_serial_in_thread = handler.definition.is_serial_in_thread
-        context._handler_function = handler.function
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         package = str(getattr(handler.function, "__module__", "")).partition(".")[0]

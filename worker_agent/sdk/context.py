@@ -169,7 +169,6 @@ class Context(_TaskInfo):
         self._open_calls: OpenToolCalls | None = None
         """None until the handler uses `llm`."""
         self._is_serial_in_thread = False
-        self._handler_function: Callable[..., Any] | None = None
         self._loop = asyncio.get_running_loop()
 
     @cached_property
@@ -299,10 +298,9 @@ class Context(_TaskInfo):
         The result comes back as an equal copy with the same types, in every attempt. It may consist of the standard
         library's data types, enums, dataclasses and pydantic models.
 
-        Take ids and times from `ctx.uuid()` and `ctx.now()`: `uuid4()` gives each replay another id than the step saw.
-        A replay is paused if an argument has changed, or a string, number, UUID or time that the handler's own lambda
-        or local function uses. It cannot see a change inside a list, a dict or an object that such a function uses, or
-        in the variables of a helper function. So pass those as arguments.
+        Pass the function's inputs as arguments, and take ids from `ctx.uuid()`. A replay compares a step's arguments,
+        but not the variables that a lambda uses. With `order_id = uuid4()`, the step `lambda: create(order_id)` creates
+        one order, and a replay goes on with the id of another, without an error.
 
         Args:
             name: Identifies the step in a replay, together with the function and its arguments. Pass a
@@ -322,7 +320,7 @@ class Context(_TaskInfo):
         options, name = (name, name.name) if isinstance(name, Step) else (None, check_name(name))
         if not callable(function):
             raise InvalidRequest(f"step {name!r} got a {type(function).__name__}; pass a function, then its arguments")
-        identity = identify(name, function, args, kwargs, handler=self._handler_function)
+        identity = identify(name, function, args, kwargs)
 
         async def call() -> Any:
             once = partial(run, partial(function, *args, **kwargs))

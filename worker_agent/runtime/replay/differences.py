@@ -60,14 +60,6 @@ def explain(missing: CallRecord, action: Action) -> Difference:
     )
 
 
-def changed_variables(step_name: str, variables: Sequence[str]) -> Difference:
-    """Return the difference of a closure that is the recorded one, except for some of its variables."""
-    inputs = tuple(variables[:INPUTS_MAX])
-    summary = f"step {step_name!r} differs from the recorded call in: {', '.join(inputs)}"
-    advice = f"{ADVICE}; compute a value that may differ inside the step"
-    return Difference(summary=summary, advice=advice, step=step_name, inputs=inputs)
-
-
 def after_conflict(difference: Difference) -> Difference:
     """Return a difference that the new value of a state key has probably caused."""
     return replace(

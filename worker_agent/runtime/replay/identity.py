@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from coordinator.features.tasks.payloads import to_plain
 from worker_agent.runtime.replay.records import Role
-from worker_agent.runtime.replay.variables import captured_variables
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
 _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
@@ -66,13 +65,11 @@ class CallIdentity(NamedTuple):
     is_constant: bool = False
     """Whether the inputs in the digest are immutable."""
     inputs: Mapping[str, str] = {}
-    """The `fingerprint` of each input, by its name. They say which input has changed."""
+    """The `fingerprint` of each input, by its name. They only serve to say which input has changed."""
     function: Callable[..., Any] | None = None
     """Its signature has the names of the positional arguments."""
     request: ModelRequest | None = None
     """Set for a call of `ctx.llm`."""
-    variables: Sequence[str] = ()
-    """The keys of `inputs` that stand for a closure's variables. A replay must have the same values."""
 
 
 def digest(value: object) -> str:
@@ -81,7 +78,7 @@ def digest(value: object) -> str:
 
 
 def fingerprint(value: object) -> str:
-    """Return a short hash of a JSON value, for `CallIdentity.inputs`. A collision hides one change in 16 million."""
+    """Return a short hash of a JSON value, for `CallIdentity.inputs`. A collision only makes a message less exact."""
     return digest(value)[:6]
 
 
@@ -112,15 +109,8 @@ def without_paths(text: str) -> str:
     return text
 
 
-def identify(
-    name: str,
-    function: Callable[..., Any],
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    *,
-    handler: Callable[..., Any] | None = None,
-) -> CallIdentity:
-    """Return the identity of a call of `ctx.step`. It has `variables` only if the task's `handler` is given."""
+def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> CallIdentity:
+    """Return the identity of a call of `ctx.step`."""
     while isinstance(function, partial):
         args = (*function.args, *args)
         kwargs = {**function.keywords, **kwargs}
@@ -139,19 +129,14 @@ def identify(
     fingerprints.update(zip(_POSITIONS, map(fingerprint, positional), strict=False))
     for key in sorted(keywords)[:_KEYWORDS_MAX]:
         fingerprints[key[:_KEYWORD_CHARS_MAX]] = fingerprint(keywords[key])
-    variables = {}
-    if handler and isinstance(function, FunctionType) and function.__closure__:
-        for variable, value in captured_variables(function, handler).items():
-            variables[f"the variable {variable}"] = fingerprint(_Inputs().describe(value))
     return CallIdentity(
         name=name,
         digest=digest([name, function_name, positional, keywords]),
         is_opaque=_hides_inputs(function) or inputs.is_opaque,
         role="model" if _MODEL_MODULES.fullmatch(module) else "effect",
         is_constant=inputs.is_constant,
-        inputs=fingerprints | variables,
+        inputs=fingerprints,
         function=function,
-        variables=tuple(variables),
     )
 
 

@@ -21,7 +21,6 @@ from coordinator.features.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
-from worker_agent.runtime.replay.differences import changed_variables, stale_read
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.failures import mark_restart
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
@@ -122,8 +121,6 @@ class Steps:
         if identity.request and call.is_ordered:
             self._match_model_call(call, outer, identity)
             path = call.path
-        if identity.variables:
-            self._check_variables(path, identity)
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:
@@ -174,20 +171,6 @@ class Steps:
                     "apart; use distinct names, or pass what differs as JSON arguments"
                 )
             )
-
-    def _check_variables(self, path: str, identity: CallIdentity) -> None:
-        """Pause the task if a closure has other variables than when its outcome was recorded; see variables.py."""
-        recorded = self._journal.unmatched.get(path)
-        if not recorded or not recorded.is_ordered or not recorded.inputs:
-            return
-        compared = [key for key in identity.variables if key in recorded.inputs]
-        changed = [key for key in compared if recorded.inputs[key] != identity.inputs[key]]
-        if not changed:
-            return
-        difference = changed_variables(identity.name, changed)
-        if self._journal.stale_key:
-            self._fatal.fail(stale_read(self._journal.stale_key, difference))
-        self._fatal.fail(NonDeterministic(difference))
 
     def _decode(self, result_type: ResultType, record: CallRecord, text: str) -> Any:
         try:

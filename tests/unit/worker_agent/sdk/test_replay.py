@@ -571,52 +571,23 @@ async def test_after_a_conflict_a_stuck_branch_pauses_the_task(is_slow: bool) ->
     assert (sent, tester.state["ann"]["count"]) == ([0], 11 if is_slow else 10)
 
 
-@pytest.mark.parametrize("draw", [uuid4, lambda: f"order-{uuid4()}", lambda: secrets.randbits(128)])
-async def test_a_closure_with_another_id_pauses_the_task(draw: Callable[[], Any]) -> None:
-    """Otherwise it would create one order, and ship another."""
-    calls: list[str] = []
-
-    async def handler(ctx: Context) -> None:
-        order_id = draw()
-        await ctx.step("create", lambda: calls.append(f"create {order_id}"))
-        crash_once(ctx)
-        await ctx.step("ship", lambda: calls.append(f"ship {order_id}"))
-
-    with pytest.raises(NonDeterministic, match=r"step 'create' differs .* the variable order_id"):
-        await retried(serve(handler))
-    assert len(calls) == 1
-
-
-async def test_a_closure_may_use_a_setting_that_changes() -> None:
-    """A variable from outside the handler is like a global, and a mutable one may be a client."""
-    api_key = "old"
+async def test_a_closure_may_use_a_value_that_changes() -> None:
+    """It may be an edited prompt or a rotated key. The finished step keeps its result."""
 
     async def handler(ctx: Context) -> list[str]:
-        client = {"session": uuid4()}
-        first = await ctx.step("first", lambda: api_key * len(client))
+        prompt = f"version {ctx.attempt}"
+        first = await ctx.step("first", lambda: prompt)
         crash_once(ctx)
-        return [first, await ctx.step("second", lambda: api_key * len(client))]
+        return [first, await ctx.step("second", lambda: prompt)]
 
-    tester = serve(handler)
-    with pytest.raises(Crash):
-        await run(tester)
-    api_key = "new"
-    assert await run(tester) == ["old", "new"]
+    assert await retried(serve(handler, replay=False)) == ["version 1", "version 2"]
 
 
-async def test_an_unfinished_closure_keeps_its_idempotency_key() -> None:
-    """Its provider must recognize the retry, whatever the variables are."""
-    keys = []
+async def test_the_tester_finds_a_random_id_in_a_steps_arguments() -> None:
+    """That takes no crash or wait, and holds inside a dictionary too."""
 
     async def handler(ctx: Context) -> None:
-        request_id = uuid4()
+        await ctx.step("create", len, {"id": uuid4()})
 
-        async def charge() -> str:
-            keys.append(ctx.idempotency_key)
-            crash_once(ctx)
-            return str(request_id)
-
-        await ctx.step("charge", charge)
-
-    await retried(serve(handler, replay=False))
-    assert keys[0] == keys[1]
+    with pytest.raises(NonDeterministic, match="step 'create'"):
+        await run(serve(handler))
