@@ -3,14 +3,16 @@
 A value that JSON can hold is stored as just that. Any other is stored as `{"$models": shape, "value": JSON}`, where the
 *shape* says which parts of the JSON stand for which types. It is apart from the data, so no data can pose as a type.
 
-    Shape                       The JSON is
-    null                        the value itself
-    {key or index: shape}       a dictionary or a list, of which these items have shapes
-    tag                         the parts of a type in standard_types.py
-    [tag, shape]                the same, where the parts have a shape
-    [tag, class name, shape]    the parts of an object of a `ClassFamily`
-    a `ModelShape`              the fields of a pydantic model
-    [class name]                a model's own JSON, which has to be validated
+    Shape                           The JSON is
+    null                            the value itself
+    {key or index: shape}           a dictionary or a list, of which these items have shapes
+    tag                             the parts of a type in standard_types.py
+    [tag, shape]                    the same, where the parts have a shape
+    [tag, class name, shape]        the parts of an object of a `ClassFamily`
+    ["model", *ModelShape]          the fields of a pydantic model
+    ["model_json", class name]      a model's own JSON, which has to be validated
+
+The first item of a list names its kind, so the tags of standard types and of families must differ.
 
 For example, `{"total": Decimal("1.50")}` is `{"$models":{"total":"Decimal"},"value":{"total":"1.50"}}`.
 
@@ -36,6 +38,8 @@ PREFIX = '{"$models":'
 INT_BITS_MAX = 14_000
 """Python refuses to read or write more than 4,300 decimal digits, which are 14,284 bits."""
 PLACE_CHARS_MAX = 200
+_MODEL = "model"
+_MODEL_JSON = "model_json"
 
 Shape = Any
 Decoders = Callable[[Any], Callable[[str], Any]]
@@ -133,10 +137,10 @@ class Packed:
         except Unstorable as error:
             # The model may have a serializer and a validator for that field.
             try:
-                return json.loads(to_json(model)), [stored_classes.model_class_name(model)]
+                return json.loads(to_json(model)), [_MODEL_JSON, stored_classes.model_class_name(model)]
             except ValueError:
                 raise error from None
-        return plain, list(ModelShape.of(model, field_shapes))
+        return plain, [_MODEL, *ModelShape.of(model, field_shapes)]
 
     def _pack_object(self, value: object) -> tuple[Any, Shape]:
         kind = type(value)
@@ -199,15 +203,27 @@ def _restore(plain: Any, shape: Shape, decoders: Decoders) -> Any:
             return plain
         case str(tag):
             return BY_TAG[tag].from_parts(plain)
-        case [tag, parts_shape]:
-            return BY_TAG[tag].from_parts(_restore(plain, parts_shape, decoders))
-        case [tag, class_name, parts_shape]:
-            family = FAMILIES[tag]
-            kind = stored_classes.look_up(class_name)
-            if not (kind and family.includes(kind)):
-                raise stored_classes.not_loaded(class_name)
-            return family.from_parts(kind, _restore(plain, parts_shape, decoders))
-        case [class_name]:
-            return decoders(stored_classes.find_model_class(class_name))(to_json(plain))
-    model_shape = ModelShape(*shape)
-    return stored_classes.construct_model(model_shape, _restore(plain, model_shape.field_shapes, decoders))
+    kind, *details = _with_kind(shape)
+    if kind == _MODEL:
+        model_shape = ModelShape(*details)
+        return stored_classes.construct_model(model_shape, _restore(plain, model_shape.field_shapes, decoders))
+    if kind == _MODEL_JSON:
+        [class_name] = details
+        return decoders(stored_classes.find_model_class(class_name))(to_json(plain))
+    if kind in FAMILIES:
+        class_name, parts_shape = details
+        family = FAMILIES[kind]
+        found = stored_classes.look_up(class_name)
+        if not (found and family.includes(found)):
+            raise stored_classes.not_loaded(class_name)
+        return family.from_parts(found, _restore(plain, parts_shape, decoders))
+    [parts_shape] = details
+    return BY_TAG[kind].from_parts(_restore(plain, parts_shape, decoders))
+
+
+def _with_kind(shape: list[Any]) -> list[Any]:
+    """Add the kind to a model's shape from an older journal, which begins with the class name, "module:Class"."""
+    first, *others = shape
+    if ":" not in first:
+        return shape
+    return [_MODEL if others else _MODEL_JSON, *shape]

@@ -1,5 +1,6 @@
 """What a step or a cache loader returns keeps its types. tests/property/test_step_values.py tries many more values."""
 
+import json
 import math
 import sys
 import threading
@@ -126,6 +127,14 @@ async def test_what_cannot_be_stored_is_named(value: Any, message: str) -> None:
             f'{{"$models":{{"0":["{__name__}:Visit"]}},"value":[{{"day":"2026-01-01"}}]}}',
             Any,
             [Visit(day=date(2026, 1, 1))],
+        ),
+        *(
+            (json.dumps({"$models": shape, "value": {"day": "2026-01-01"}}), Any, Visit(day=date(2026, 1, 1)))
+            for shape in (
+                [f"{__name__}:Visit", {"day": "date"}, ["day"], [], []],
+                ["model", f"{__name__}:Visit", {"day": "date"}, ["day"], [], []],
+                ["model_json", f"{__name__}:Visit"],
+            )
         ),
         ('{"$models":["tuple",{"0":"Decimal"}],"value":["1.50"]}', Any, (Decimal("1.50"),)),
     ],
