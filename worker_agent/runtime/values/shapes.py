@@ -31,7 +31,7 @@ from pydantic import BaseModel
 
 from coordinator.features.tasks.payloads import from_numpy, to_json
 from worker_agent.runtime.values import stored_classes
-from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, StandardType
+from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, AttributeDict, StandardType
 from worker_agent.runtime.values.stored_classes import FAMILIES, ModelShape
 
 PREFIX = '{"$models":'
@@ -150,6 +150,9 @@ class Packed:
             plain, shape = self._pack(family.to_parts(value))
             return plain, [family.tag, name, shape]
 
+        # The class itself cannot be rebuilt: its constructor is unknown, and its own attributes may hold an API key.
+        if isinstance(value, dict) and hasattr(kind, "__getattr__"):
+            return self._pack(AttributeDict(value.items()))
         # Libraries return subclasses of standard types, such as a database's rows. Those come back as the base class.
         for base in kind.__mro__:
             if base in BY_CLASS:

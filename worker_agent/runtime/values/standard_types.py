@@ -30,6 +30,18 @@ class StandardType(NamedTuple):
     from_parts: Callable[[Any], Any]
 
 
+class AttributeDict(dict[Any, Any]):
+    """What comes back for a library's dictionary whose keys are also attributes, as in `charge.id`."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self:
+            raise AttributeError(f"a stored dictionary keeps only its items, and has no key {name!r}")
+        return self[name]
+
+    def __setattr__(self, name: str, value: object) -> None:
+        self[name] = value
+
+
 def _to_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
@@ -101,6 +113,7 @@ _TYPES = [
     StandardType("range", range, lambda each: [each.start, each.stop, each.step], lambda parts: range(*parts)),
     StandardType("Counter", Counter, dict, Counter),
     StandardType("OrderedDict", OrderedDict, dict, OrderedDict),
+    StandardType("AttributeDict", AttributeDict, dict, AttributeDict),
     StandardType("defaultdict", defaultdict, _defaultdict_to_parts, _defaultdict_from_parts),
     StandardType("SimpleNamespace", SimpleNamespace, vars, lambda fields: SimpleNamespace(**fields)),
     StandardType("bytes", bytes, _to_base64, base64.b64decode),

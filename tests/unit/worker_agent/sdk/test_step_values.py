@@ -87,6 +87,26 @@ def test_a_subclass_that_cannot_be_found_again_comes_back_as_its_base() -> None:
     assert repr(restored) == repr([(1, timedelta(1)), {1: 2}])
 
 
+async def test_a_dictionary_keeps_its_attribute_access() -> None:
+    """Older Stripe clients return such objects. Their other attributes are not stored."""
+
+    class Resource(dict[str, Any]):
+        api_key = "secret"
+
+        def __getattr__(self, name: str) -> Any:
+            return self[name]
+
+    async def handler(ctx: Context) -> Any:
+        charge = await ctx.step("charge", lambda: Resource(id="ch_1", refunds=[Resource(amount=Decimal(5))]))
+        assert (charge.id, charge["id"], charge.refunds[0].amount) == ("ch_1", "ch_1", Decimal(5))
+        assert not hasattr(charge, "api_key")
+        crash_once(ctx)
+        await ctx.state.put("charge", charge)
+        return charge
+
+    assert await retried(serve(handler)) == {"id": "ch_1", "refunds": [{"amount": "5"}]}
+
+
 def local_object() -> object:
     class Local(Enum):
         ONLY = 1
