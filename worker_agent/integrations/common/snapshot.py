@@ -11,15 +11,16 @@ class comes from:
 A *resource* is anything but data, such as a socket or a function. So the inner state of a client or a semaphore is
 left out. It changes all the time, other tasks share it, and it is not part of the agent's.
 
-A *slot* is a path of attributes and string keys. A *change* is `[slot, is_in_place, JSON text or None if removed]`. It
-holds the whole new value, so that repeating it, or one that overlaps it, does no harm. A container that was changed in
-place is refilled, because the handler may hold it too.
+A *slot* is a path of attributes and string keys. A *change* is `[slot, is_in_place, text or None if removed]`. It holds
+the whole new value, so that repeating it, or one that overlaps it, does no harm. The text is a list of that one value,
+stored like a step's result. A container that was changed in place is refilled, because the handler may hold it too.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
+import math
 import sys
 from collections import deque
 from collections.abc import Sequence
@@ -30,11 +31,14 @@ from enum import Enum
 from functools import cached_property, lru_cache, reduce
 from itertools import takewhile
 from pathlib import PurePath
-from types import MemberDescriptorType, NoneType, SimpleNamespace, UnionType
+from types import GenericAlias, MemberDescriptorType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 import pydantic
+
+from coordinator.common.model.errors import InvalidRequest
+from worker_agent.runtime.values.payloads import ResultType
 
 Slot = tuple[str, ...]
 Change = list[Any]
@@ -152,7 +156,7 @@ def slot_of(change: Change) -> Slot:
 
 
 def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[Slot]]:
-    """Return the changes that give slots their present values, and the slots that JSON cannot restore.
+    """Return the changes that give slots their present values, and the slots that a replay could not restore.
 
     A private slot is never reported as unrestorable, because a client keeps its lazily opened connection in one.
     """
@@ -164,17 +168,34 @@ def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[
             changes.append([slot, False, None])
             continue
         try:
-            codec = _codec(_hint(root, slot))
-            text = codec.dump_json([value], round_trip=True, warnings=False)
-            restored = codec.validate_json(text)
-            with suppress(ValueError):  # Arrays and tables do not compare to a truth value.
-                if restored != [value]:
-                    raise TypeError
-            changes.append([slot, is_in_place, text.decode()])
+            changes.append([slot, is_in_place, _store([value], _list_hint(root, slot))])
         except (TypeError, ValueError, pydantic.PydanticUserError):
             if not any(each.startswith("_") for each in slot):
                 refused.append(slot)
     return changes, refused
+
+
+def _store(values: list[Any], hint: Any) -> str:
+    """Return the text of a change. Raises TypeError, ValueError or PydanticUserError if it would not be restored."""
+    result_type = ResultType.annotated(hint)
+    try:
+        text, restored = result_type.store(values, "a change", bytes_max=sys.maxsize)
+    except InvalidRequest:
+        # The annotation may have a serializer, as for a data frame.
+        config = pydantic.ConfigDict(ser_json_bytes="base64", ser_json_inf_nan="constants")
+        adapter = pydantic.TypeAdapter(hint, config=config)
+        text = adapter.dump_json(values, round_trip=True, warnings=False).decode()
+        restored = result_type.decode(text)
+    # Unlike a step's caller, the first run goes on with the original. So nothing may be left out of the copy.
+    with suppress(ValueError):  # Arrays and tables do not compare to a truth value.
+        if restored != values and not _has_nan(restored):
+            raise TypeError("it comes back as another value")
+    return text
+
+
+def _has_nan(value: object) -> bool:
+    """Return whether a value contains NaN, and so equals no copy of itself."""
+    return any(isinstance(part, float) and math.isnan(part) for part in snapshot(value).values())
 
 
 def apply(root: object, change: Change) -> None:
@@ -188,7 +209,7 @@ def apply(root: object, change: Change) -> None:
         if old is not _MISSING:
             _remove(owner, slot[-1])
         return
-    [value] = _codec(_hint(root, slot)).validate_json(text)
+    [value] = ResultType.annotated(_list_hint(root, slot)).decode(text)
     if is_in_place and isinstance(old, dict | set):
         old.clear()
         old.update(value)
@@ -218,7 +239,7 @@ def unfillable_slot(root: object) -> Slot | None:
             try:
                 hint = _hint(root, (name,))
                 if get_origin(hint) in (list, dict, set):
-                    _codec(hint)
+                    pydantic.TypeAdapter(hint)
             except pydantic.PydanticSchemaGenerationError:
                 return (name,)
     return None
@@ -282,7 +303,6 @@ def _field_hint(kind: Any, name: str) -> Any:
     return Any
 
 
-def _codec(hint: Any) -> pydantic.TypeAdapter[Any]:
-    """Return an adapter for a list of one value. pydantic does not accept these settings for a bare model."""
-    config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants")
-    return pydantic.TypeAdapter(list[hint], config=config)
+def _list_hint(root: object, slot: Sequence[str]) -> Any:
+    """Return the type of a change's list. Pydantic accepts no settings for a bare model, but does for a list of one."""
+    return GenericAlias(list, _hint(root, slot))

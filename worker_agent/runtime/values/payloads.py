@@ -148,8 +148,16 @@ class ResultType(NamedTuple):
         """Like `of`, without a cache."""
         try:
             hint = _return_hint(function)
-            hash(hint)  # Its decoder is cached.
         except (NameError, AttributeError, TypeError, SyntaxError):
+            hint = Any
+        return cls.annotated(hint)
+
+    @classmethod
+    def annotated(cls, hint: Any) -> ResultType:
+        """Return how to keep the types of a value that has this annotation."""
+        try:
+            hash(hint)  # Its decoder is cached.
+        except TypeError:
             hint = Any
         return cls(partial(_decode_result, hint), is_annotated=hint is not Any, keeps_types=True)
 

@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import math
 import queue
 import sys
+from array import array
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import date
-from functools import cached_property
+from decimal import Decimal
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import httpx
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, PlainSerializer, PlainValidator
 
 from worker_agent.integrations.common.snapshot import apply, changed_slots, describe, snapshot
 
@@ -24,6 +27,16 @@ from worker_agent.integrations.common.snapshot import apply, changed_slots, desc
 class Profile(BaseModel):
     name: str = "Ann"
     born: date | None = None
+
+
+class Login(BaseModel):
+    _token: str = ""
+
+    @classmethod
+    def with_token(cls, token: str) -> Login:
+        login = cls()
+        login._token = token
+        return login
 
 
 @dataclass(slots=True)
@@ -69,6 +82,8 @@ def record(
         lambda deps: deps.seats.update(back=[Seat(3)], again=[]),
         lambda deps: deps.notes.pop("old"),
         lambda deps: deps.notes.update(old=True, new={"a": [1]}),
+        lambda deps: deps.notes.update(day=date(2000, 1, 2), rows=[{"total": Decimal("1.50"), 7: (1, b"\xff")}]),
+        lambda deps: deps.notes.update(seat=Seat(4)),
         lambda deps: deps.tags.add("new"),
     ],
 )
@@ -87,7 +102,8 @@ def test_a_change_is_repeated(change: Callable[[Any], object]) -> None:
     ("change", "refused"),
     [
         (lambda deps: setattr(deps, "client", queue.Queue()), [("client",)]),
-        (lambda deps: deps.notes.update(day=date(2000, 1, 2)), [("notes", "day")]),
+        (lambda deps: deps.notes.update(lock=queue.Queue()), [("notes", "lock")]),
+        (lambda deps: deps.notes.update(login=Login.with_token("t")), [("notes", "login")]),
         (lambda deps: setattr(deps, "_connection", queue.Queue()), []),
         (lambda deps: deps.client.put(1), []),
         (lambda deps: deps.lazy, []),
@@ -97,6 +113,33 @@ def test_a_change_is_repeated(change: Callable[[Any], object]) -> None:
 def test_what_json_cannot_restore_is_refused(change: Callable[[Any], object], refused: list[Any]) -> None:
     """The use of a client, or opening one privately, is no change."""
     assert record(change)[1:] == ([], refused)
+
+
+def test_nan_is_repeated() -> None:
+    _, [change], _ = record(lambda deps: deps.notes.update(mean=[math.nan]))
+    replayed = Deps()
+    apply(replayed, change)
+    assert math.isnan(replayed.notes["mean"][0])
+
+
+def test_stored_changes_stay_readable() -> None:
+    """Journals and threads have them as the plain JSON of their annotations."""
+    deps = Deps()
+    apply(deps, [["data"], False, '["_w=="]'])
+    apply(deps, [["profile"], False, '[{"name":"Bob","born":"2000-01-02"}]'])
+    assert (deps.data, deps.profile) == (b"\xff", Profile(name="Bob", born=date(2000, 1, 2)))
+
+
+@dataclass
+class Buffers:
+    by_name: dict[str, Annotated[Any, PlainValidator(partial(array, "i")), PlainSerializer(array.tolist)]]
+
+
+def test_an_annotation_can_say_how_to_store_another_type() -> None:
+    _, [change], _ = record(lambda deps: deps.by_name.update(a=array("i", [1])), lambda: Buffers({}))
+    replayed = Buffers({})
+    apply(replayed, change)
+    assert replayed.by_name == {"a": array("i", [1])}
 
 
 SHOP = """
