@@ -14,7 +14,8 @@ from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import install_advice
 from worker_agent.handler.runner import describe_error
-from worker_agent.runtime.locations import FRAMEWORK_PATHS, app_frames
+from worker_agent.runtime.app_code import FRAMEWORK_PATHS
+from worker_agent.runtime.locations import app_frames
 from worker_agent.sdk.app import App
 
 _CALLERS = (*FRAMEWORK_PATHS, *(os.path.join(sysconfig.get_path("stdlib"), name) for name in ("asyncio", "concurrent")))

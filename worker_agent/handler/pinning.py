@@ -3,8 +3,7 @@
 The first process remembers the app's modules as it imports them, and then reads those that it could import later. The
 worker keeps that `CodeSnapshot` for every later process, which imports from it. `__file__` stays the real path.
 
-The app's code is its top-level package, and every other module that is not installed. Libraries, compiled extensions
-and data files come from the disk.
+runtime/app_code.py says which modules are the app's. Libraries, compiled extensions and data files come from the disk.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from coordinator import __version__
 from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
 from worker_agent.handler.commands import CodeSnapshot
-from worker_agent.handler.libraries import Libraries
 from worker_agent.handler.loader import add_app_directory
+from worker_agent.runtime.app_code import AppCode
 
 _LOADERS = (
     (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
@@ -51,7 +50,7 @@ class PinnedCode:
         else:
             add_app_directory(target)
         self._import_path = list(sys.path)
-        self._libraries = Libraries()
+        self._app_code = AppCode(self._module.partition(".")[0])
         from_disk = machinery.SourceFileLoader.get_code
 
         def get_code(loader: machinery.SourceFileLoader, name: str) -> CodeType | None:
@@ -105,12 +104,12 @@ class PinnedCode:
 
     def is_library(self, path: str) -> bool:
         """Return whether a path belongs to Python, to this framework or to an installed package."""
-        return path in self._libraries
+        return self._app_code.is_library(path)
 
     def _is_app(self, path: str, name: str) -> bool:
-        if path.startswith(tuple(each + os.sep for each in FRAMEWORK)):  # One of the examples.
+        if path.startswith(tuple(each + os.sep for each in FRAMEWORK)):  # Of the examples, only the one that runs.
             return name == self._module
-        return name.partition(".")[0] == self._module.partition(".")[0] or not self.is_library(path)
+        return self._app_code.includes(path)
 
     def _compile(self, path: str, name: str) -> CodeType | None:
         """Compile an app module from its pinned source, or return None. Cached bytecode could miss a quick edit."""

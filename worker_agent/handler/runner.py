@@ -18,7 +18,8 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
-from worker_agent.handler.leftovers import Leftovers
+from worker_agent.handler.leftovers import describe_leftovers
+from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.private import key_prefix
@@ -78,7 +79,6 @@ class Runner:
         self._app = app
         self._inspector = inspector
         self._warn = warn
-        self._leftovers = Leftovers()
         self._resources = Resources(settings)
         self._batchers = {
             name: TaskBatcher(each.function, each.batch_size, each.batch_wait_s, bool(each.context_parameter))
@@ -167,8 +167,8 @@ class Runner:
         context._is_serial_in_thread = handler.definition.is_serial_in_thread
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
-        package = str(getattr(handler.function, "__module__", "")).partition(".")[0]
-        owner = ChargedAttempt(self._refuses_unattributed, context, meter, package)
+        handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
+        owner = ChargedAttempt(self._refuses_unattributed, context, meter)
         started_tasks: set[asyncio.Task[Any]] = set()
         attempt_tasks.set(started_tasks)
         with span, owned_by(owner), replay.attempt(), closing(replay), self._decoder.holding(invocation):
@@ -223,7 +223,7 @@ class Runner:
             replay.waits.close()
             replay.check()
             if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
-                for message in self._leftovers.describe(started_tasks, package):
+                for message in describe_leftovers(started_tasks):
                     self._warn(message)
             text = handler.encode_result(result)
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)

@@ -6,28 +6,22 @@ import asyncio
 import inspect
 import os
 import sys
-import sysconfig
 import traceback
 from collections.abc import Callable
-from pathlib import Path
 from traceback import FrameSummary
 from types import FrameType
 from typing import Any
 
-import coordinator
+from worker_agent.runtime.app_code import FRAMEWORK_PATHS, AppCode, handler_package
 from worker_agent.runtime.blocking import blocked_thread
-
-_OWN = [each for each in Path(__file__).parents[1].iterdir() if each.name != "examples"]
-FRAMEWORK_PATHS = ("<", *map(str, _OWN), str(Path(coordinator.__file__).parent))
 
 
 def app_frames(stack: list[FrameSummary]) -> list[FrameSummary]:
-    """Return the frames of the app's own code, or else the first frame of an installed package."""
-    frames = [frame for frame in stack if not frame.filename.startswith(FRAMEWORK_PATHS)]
-    installed = [frame for frame in frames if "-packages" in frame.filename]
-    stdlib = sysconfig.get_path("stdlib")
-    own = [frame for frame in frames if frame not in installed and not frame.filename.startswith(stdlib)]
-    return own or installed[:1]
+    """Return the frames of the app's code, or else the first of an installed package, which may be the app."""
+    app_code = AppCode(handler_package.get())
+    own = [frame for frame in stack if app_code.includes(frame.filename)]
+    others = [frame for frame in stack if not frame.filename.startswith(FRAMEWORK_PATHS)]
+    return own or [frame for frame in others if "-packages" in frame.filename][:1]
 
 
 def locate_call(handler_task: asyncio.Task[Any]) -> str:

@@ -22,7 +22,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer, _create_msgp
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
-from worker_agent.runtime.metering.attribution import current_owner
+from worker_agent.runtime.app_code import handler_package
 
 _DATA_MODULES = (
     *(f"langchain_core.{name}." for name in ("agents", "documents", "messages", "outputs", "prompt_values")),
@@ -100,7 +100,7 @@ class _Allowlist:
 def _is_app_class(kind: type) -> bool:
     """Return whether a class comes with the handler, be that installed or not. Only a library's are distrusted."""
     package = kind.__module__.partition(".")[0]
-    app_package = current_owner.get().package
+    app_package = handler_package.get()
     if package in (app_package, "__main__"):
         return True
     file = getattr(sys.modules.get(kind.__module__), "__file__", None)

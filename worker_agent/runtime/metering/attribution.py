@@ -24,8 +24,6 @@ class ChargedAttempt:
     refuses_unattributed: bool = False
     context: object = None
     meter: Meter | None = None
-    package: str = ""
-    """The top-level package of the handler."""
 
 
 PROCESS = ChargedAttempt()
