@@ -191,8 +191,7 @@ class Runner:
                         on_start()
                         result = await invoke(handler.function, **arguments)
                 except Exception as error:
-                    outage = find_outage(error)  # Always ask here, while the meter can still explain the error.
-                    if replay.order.is_replaying and not isinstance(error, _DELIBERATE) and not outage:
+                    if replay.order.is_replaying and not isinstance(error, _DELIBERATE) and not find_outage(error):
                         replay.check()  # The earlier attempts got further, so the code may have changed.
                         await replay.order.catch_up(
                             f"raises {type(error).__name__}",

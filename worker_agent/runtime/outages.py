@@ -3,9 +3,9 @@
 Only the error itself counts, with its causes and the members of a group. A provider's error that was merely being
 handled when another was raised does not.
 
-An error is a provider's only if it stems from a request that the meter takes for a model call. It shows that by
-carrying the request, or by quoting an error that the meter has read in this attempt. Who raised it does not matter: a
-tool's 503 is not an outage, and its 404 does not fail the task at once.
+An error is a provider's only if it carries a request that the meter takes for a model call. Who raised it does not
+matter, nor does its text: a tool's 503 is not an outage, and its 404 does not fail the task at once. Where a client
+would raise without the request, llm/exchange.py makes the request itself fail.
 """
 
 from __future__ import annotations
@@ -26,12 +26,9 @@ from worker_agent.runtime.llm.errors import (
     transport_error,
 )
 from worker_agent.runtime.llm.recognition import billed_api, environment_keys, keys_of, meterable
-from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.replay.failures import is_replayed, restarts_step
 
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
-_QUOTED = "_quoted_failure"
-"""The attribute in which an exception keeps the result of `_quoted_failure`."""
 _SECRET_CHARS_MIN = 17
 """A shorter value in the environment is not hidden, because it may well be an ordinary word."""
 
@@ -76,22 +73,7 @@ def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
             request = requests_adapter.Request(request)
         if _is_model_call(request):
             own = _translate(error, request)
-    return own or of_cause or _quoted_failure(error)
-
-
-def _quoted_failure(error: BaseException) -> ModelError | None:
-    """Return the failure whose message an exception quotes. Of an error event, some clients keep only the text.
-
-    The exception keeps the answer, because it is classified again after its attempt has ended.
-    """
-    meter = current_owner.get().meter
-    if meter and meter.reported_errors:
-        with suppress(Exception):  # Its `__str__` may raise.
-            text = str(error)
-            for message, failure in list(meter.reported_errors.items()):
-                if message in text or repr(message) in text:
-                    vars(error)[_QUOTED] = failure
-    return vars(error).get(_QUOTED)
+    return own or of_cause
 
 
 def _of_group(members: list[Meaning]) -> Meaning:

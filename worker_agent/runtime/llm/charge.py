@@ -43,7 +43,6 @@ class Charge:
         self._meter = meter
         self._receiver = receiver
         self._reading = receiver.reading
-        receiver.on_error = meter.reported_errors.__setitem__
         self._recording = recording
         self._is_trusted = is_trusted
         self._admitted: Future[Any] = _uncancellable()

@@ -1,10 +1,12 @@
 """Meter one request of an httpx, httpx2 or requests client.
 
-The caller gets the provider's response unchanged, with three exceptions:
+The caller gets the provider's response unchanged, with four exceptions:
 
 - Inside a step that an earlier attempt left unfinished, the reply may be recorded. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
   call that is cut off becomes the status 400, which no client retries, or in a stream raises ModelRefusal.
+- So is an error after the status 200, if an app's client would report it without the request. Frameworks keep only the
+  text of `response.failed`, for example, and outages.py could not tell their exception from the app's own.
 - During an outage, a call that is only a part of a step is sent again (replay/resending.py). That happens only while
   the caller has seen nothing of the response. Each try has its own reservation.
 
@@ -57,13 +59,18 @@ class Exchange:
         *,
         is_trusted: bool = True,
         is_recorded: bool = True,
+        hides_errors: bool = False,
     ) -> None:
-        """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less."""
+        """`http` is the library's request. `is_trusted` is false if the caller might cancel it to pay less.
+
+        `hides_errors` is for an app's own client; see `Receiver.hides_error`.
+        """
         self._meter = meter
         self._http = http
         self._request = request
         self._account = account
         self._is_trusted = is_trusted
+        self._hides_errors = hides_errors
         self._recording = Recording(meter.replay, http, is_enabled=is_recorded)
         is_signed = http.headers.get("authorization", "").startswith("AWS4-")
         self._wait = meter.replay.provider_wait(SIGNED_WAIT_S_MAX if is_signed else WAIT_S_MAX)
@@ -74,7 +81,7 @@ class Exchange:
         self._begin_try()
 
     def _begin_try(self) -> None:
-        self._receiver = Receiver(self._request, self._account)
+        self._receiver = Receiver(self._request, self._account, hides_errors=self._hides_errors)
         self._charge = Charge(self._meter, self._receiver, self._recording, is_trusted=self._is_trusted)
 
     async def send(self, send: Callable[[], Awaitable[Any]]) -> Any:
@@ -235,7 +242,8 @@ class Exchange:
         receiver.take_whole(body)
         failure = receiver.failure()
         self._charge.end(failure)
-        if failure is None or receiver.reading.error:  # The caller can read the provider's own error.
+        shows_error = bool(receiver.reading.error) and not receiver.hides_error()
+        if failure is None or shows_error:
             return response
         if isinstance(failure, ModelRefusal):
             return make_response(self._http, status=400, content_type="application/json", body=refusal_json(failure))

@@ -145,7 +145,7 @@ def _exchange(request: Any) -> Exchange | None:
     size = int(request.headers.get("content-length", 0))
     limit = endpoint.settings.reply_tokens_max or PLAIN_TOKENS  # Only reserved. Any excess is charged afterwards.
     described = describe(api, address, without_invalid_counts(body), limit, size)
-    return Exchange(meter, request, described, endpoint.account_of(request))
+    return Exchange(meter, request, described, endpoint.account_of(request), hides_errors=True)
 
 
 def _may_be_call(method: str, host: str, port: int | None) -> bool:

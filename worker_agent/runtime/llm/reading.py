@@ -50,8 +50,8 @@ class PartialReply:
         """How many pieces of text, reasoning or tool calls a stream has sent. Each is at least one token."""
         self.error = ""
         """A failure that the provider has reported in spite of the status 200."""
-        self.error_message = ""
-        """The provider's own sentence in it, if it has one."""
+        self.has_error_event = False
+        """Whether that came as an event of the form `{"error": ...}`."""
         self.counted: Usage | None = None
         """The provider's latest token counts."""
         self.calls_tool = False
@@ -99,7 +99,7 @@ class PartialReply:
         """Take a whole response. Raises one of MALFORMED, after it has taken the usage."""
         self._read_usage(response)
         if response.get("error") and not response.get("choices"):
-            self._read_error(response["error"])
+            self.error = str(response["error"])
         elif self.request.operation not in ("chat", "text_completion"):
             self.reply.text = str(response.get("text") or "")
         elif "candidates" in response:
@@ -117,14 +117,15 @@ class PartialReply:
         self._read_usage(event)
         match event:
             case {"error": error} if error:
-                self._read_error(error)
+                self.error = str(error)
+                self.has_error_event = True
             case {"choices": [*choices]}:
                 for choice in choices:
                     self._add_choice(choice)
             case {"candidates": [*candidates]}:
                 self._add_candidates(candidates)
             case {"type": "error"}:
-                self._read_error(event)
+                self.error = str(event)
             case {"type": kind, "response": response} if kind in _ENDS:
                 self.read(response)  # It repeats the whole reply, which therefore does not begin now.
                 return
@@ -134,12 +135,6 @@ class PartialReply:
                 self._add_openai_event(event)
         if not self.answered_at_s and (self.reply.text or self.reply.tool_calls):
             self.answered_at_s = time.perf_counter()
-
-    def _read_error(self, error: object) -> None:
-        self.error = str(error)
-        match error:
-            case {"message": str(message)}:
-                self.error_message = message
 
     def _read_usage(self, response: dict[str, Any]) -> None:
         for name in ("id", "model"):
@@ -227,7 +222,7 @@ class PartialReply:
                 self.charges_most = True
                 self.counted = None
             case "failed":
-                self._read_error(response.get("error"))
+                self.error = str(response.get("error"))
             case "incomplete":
                 reason = (response.get("incomplete_details") or {}).get("reason") or "incomplete"
                 reply.finish_reason = "length" if reason == "max_output_tokens" else reason

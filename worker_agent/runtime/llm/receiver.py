@@ -20,7 +20,7 @@ _TEXT_OPERATIONS = ("chat", "text_completion")
 class Receiver:
     """Takes the body of a successful response. Call `begin`, then `take_whole`, or `feed` and `complete`."""
 
-    def __init__(self, request: ModelRequest, account: KeyOwner) -> None:
+    def __init__(self, request: ModelRequest, account: KeyOwner, *, hides_errors: bool = False) -> None:
         self.reading = PartialReply(request)
         self.account = account
         self.host = host_of(request)
@@ -29,8 +29,7 @@ class Receiver:
         """The decoded body so far."""
         self.on_content: Callable[[], object] = lambda: None
         """Called when a stream has sent more of the reply, and not merely kept the connection open."""
-        self.on_error: Callable[[str, ModelError], object] = lambda message, failure: None
-        """Gets the message of an error in the body, and its meaning, before the caller can see it."""
+        self._hides_errors = hides_errors
         self._framing = Framing()
         self._ending = Ending(self.reading)
         self._is_text = request.operation in _TEXT_OPERATIONS
@@ -90,12 +89,20 @@ class Receiver:
                 self.reading.read_event(event)
         if self.reading.pieces > pieces_before:
             self.on_content()
-        if self.reading.error_message:
-            self.on_error(self.reading.error_message, event_error(self.host, self.reading.error, self.account.keys))
+
+    def hides_error(self) -> bool:
+        """Return whether the provider has reported an error that the caller is to get as a failure of its request."""
+        if not self._hides_errors or not self.reading.error:
+            return False
+        # For such an event, the clients of OpenAI and Anthropic raise an error that has the request. Gemini's has none.
+        is_gemini = ":streamGenerateContent" in self.reading.request.url
+        return is_gemini or not self.reading.has_error_event
 
     def hides_end(self) -> bool:
         """Return whether the end of a reply that is not whole has arrived. A client that saw it would act on it."""
-        return self._ending.has_end and not self.reading.error and self.failure() is not None
+        if self.reading.error:
+            return self.hides_error()
+        return self._ending.has_end and self.failure() is not None
 
     def failure(self) -> ModelError | None:
         """Return what is wrong with the reply, as far as that is known yet."""

@@ -69,8 +69,6 @@ class Meter:
         """An event of the task's thread that is sent only if a model is called. It must be safe to repeat."""
         self.sent_first: list[Future[Any]] = []
         """The settlements of the calls that did not wait for a reservation."""
-        self.reported_errors: dict[str, Exception] = {}
-        """The failures that providers have reported after the status 200, by their own messages."""
         self._pinged_at_s = 0.0
         """When a waiting thread gave the loop a callback that has not run yet, or 0."""
 

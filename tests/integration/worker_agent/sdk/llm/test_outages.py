@@ -248,17 +248,44 @@ async def test_an_apps_own_error_is_no_providers(tasks: Tasks, provider: Provide
     assert await ending(tasks, look_up) is None
 
 
-async def test_an_error_that_quotes_the_provider_counts(tasks: Tasks, provider: Provider) -> None:
-    """The client has left out the request, so only the meter can tell where the message came from."""
-    message = 'The model isn\'t "ready".'
+async def test_an_error_with_a_providers_words_is_no_providers(tasks: Tasks, provider: Provider) -> None:
+    """The handler has recovered from the provider's error, and its CRM happens to use the same words."""
 
-    def complain() -> None:
-        raise RuntimeError(f"the stream failed: {message!r}")
+    def look_up() -> None:
+        with suppress(openai.APIError):
+            with_openai(provider.url, stream=True)
+        raise RuntimeError("the CRM said: Internal server error")
 
-    def read_stream() -> None:
-        httpx.post(f"{provider.url}/chat/completions", json=CHAT | {"stream": True})
-        complain()
+    provider.script.append(stream_of({"error": {"message": "Internal server error"}}))
+    assert await ending(tasks, look_up) is None
 
-    provider.script.append(stream_of({"error": {"message": message}}))
-    assert isinstance(await ending(tasks, read_stream), ModelOutage)
-    assert await ending(tasks, complain) is None
+
+@pytest.mark.full
+@pytest.mark.parametrize(("code", "expected"), [("server_error", ModelOutage), ("invalid_request_error", ModelRefusal)])
+async def test_an_error_with_the_status_200_counts(tasks: Tasks, provider: Provider, code: str, expected: type) -> None:
+    """These clients would keep only its text."""
+    from google import genai
+    from langchain_openai import ChatOpenAI
+
+    def with_langchain() -> None:
+        ChatOpenAI(model=MODEL, base_url=provider.url, max_retries=0).invoke("hi")
+
+    def with_responses() -> None:
+        list(ChatOpenAI(model=MODEL, base_url=provider.url, max_retries=0, use_responses_api=True).stream("hi"))
+
+    def with_gemini() -> None:
+        with genai.Client(api_key=KEY, http_options={"base_url": provider.url}) as client:
+            list(client.models.generate_content_stream(model="gemini-2.5-flash", contents="hi"))
+
+    error = {"code": code, "message": "try later"}
+    failed = {"type": "response.failed", "response": {"status": "failed", "output": [], "error": error}}
+    for client, reply in (
+        (with_langchain, web.json_response({"error": error})),
+        (with_responses, stream_of(failed)),
+        (with_responses, stream_of({"type": "error", **error})),
+        (with_gemini, stream_of({"error": {"code": 503, "status": code, "message": "try later"}})),
+    ):
+        provider.script.append(reply)
+        found = await ending(tasks, client)
+        assert type(found) is expected, client
+        assert "try later" in str(found)
