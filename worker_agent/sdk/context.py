@@ -718,8 +718,8 @@ class Context(_TaskInfo):
     async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task's result without occupying a slot.
 
-        `asyncio.timeout` cannot limit this wait, because its timer is lost when the task leaves memory. Call
-        `select(tasks=[task_id], timeout_s=...)` first.
+        Inside `asyncio.timeout` the task stays in memory, and a retry starts that timer anew. For a long or durable
+        limit, call `select(tasks=[task_id], timeout_s=...)` first.
 
         Args:
             task_id: The task's id.
@@ -759,7 +759,7 @@ class Context(_TaskInfo):
         """Submit a child task and wait for its result, without occupying a slot.
 
         Unless it is `detached`, the child expires at this task's deadline at the latest. To give up sooner, use
-        `submit` and `select`, and not `asyncio.timeout`, whose timer is lost when the task leaves memory.
+        `submit` and `select`. `asyncio.timeout` works too, as for `result`, and does not cancel the child.
 
         Args:
             name: The task's function, or the name of a task or pipeline.

@@ -59,13 +59,14 @@ class Due(NamedTuple):
     signal: Signal | None
 
 
-def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool) -> Wait:
+def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool, has_timer: bool = False) -> Wait:
     """Return one request for all the waits of an attempt.
 
     Args:
         waits: The calls that are waiting.
         is_running: Whether another branch has a step or a read in flight.
         is_held: Whether the attempt uses something that a replay cannot restore.
+        has_timer: Whether one of its branches is inside `asyncio.timeout`.
 
     Raises:
         InvalidRequest: They wait for too many signal names.
@@ -86,6 +87,8 @@ def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool) -> 
         activity = "held"  # A suspended task could not be woken by all of them.
     elif timed:
         activity = "committed"
+    elif has_timer:
+        activity = "held"  # It only awaits children, and a suspended task would lose the timer.
     else:
         activity = "awaiting"
 

@@ -1,17 +1,22 @@
-"""Track the `asyncio.timeout` blocks that an attempt is in, so that a durable wait inside one can be refused.
+"""Track the `asyncio.timeout` blocks that an attempt is in.
 
-Such a timeout is lost when the task leaves memory, and starts anew in each replay. It would never end a long wait.
+Such a timeout is lost when the task leaves memory, and starts anew in each replay. It would never end a long wait. So a
+wait that commits is refused inside one. Awaiting a child commits nothing, so the task just stays in memory for that.
+
 asyncio cannot list a task's timeouts, so entering and leaving one are wrapped.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextvars import ContextVar
 from functools import cache, wraps
 from typing import Any
 
-open_timeouts: ContextVar[dict[asyncio.Timeout, object] | None] = ContextVar("open_timeouts", default=None)
+Blocks = dict[asyncio.Timeout, object]
+
+open_timeouts: ContextVar[Blocks | None] = ContextVar("open_timeouts", default=None)
 """The open blocks of the current attempt, each with the asyncio task that is in it. None outside attempts."""
 
 
@@ -41,8 +46,11 @@ def track_timeouts() -> None:
     timeout_class.__aexit__ = leave_tracked
 
 
+def has_deadline(blocks: Blocks, tasks: Collection[object]) -> bool:
+    """Return whether one of these asyncio tasks is in a block with a deadline."""
+    return any(task in tasks and block.when() is not None for block, task in list(blocks.items()))
+
+
 def is_inside_timeout(handler_task: object) -> bool:
     """Return whether the current asyncio task, or the handler's for which it acts, is in a block with a deadline."""
-    waiting_tasks = (asyncio.current_task(), handler_task)
-    blocks = open_timeouts.get() or {}
-    return any(task in waiting_tasks and block.when() is not None for block, task in list(blocks.items()))
+    return has_deadline(open_timeouts.get() or {}, (asyncio.current_task(), handler_task))

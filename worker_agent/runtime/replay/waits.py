@@ -23,6 +23,7 @@ from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import settle
 from worker_agent.runtime.replay.pending import Pending, WaitOutcome, first_due, to_request
+from worker_agent.runtime.replay.timeouts import has_deadline, open_timeouts
 from worker_agent.runtime.replay.work import Work
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.requests import DropSignals, Result, Runtime, Wait, Wakeup
@@ -62,6 +63,8 @@ class Waits:
         self._pending: dict[Pending, None] = {}
         """The calls that wait, oldest first."""
         self._holds = 0
+        self._timeouts = open_timeouts.get()
+        """The attempt's open `asyncio.timeout` blocks, which the monitor could not find in its own context."""
         self._has_new_wait = False
         """Whether a wait has begun since the last commit point."""
         self._monitor: asyncio.Task[None] | None = None
@@ -230,7 +233,9 @@ class Waits:
 
     def _request(self) -> Wait:
         is_running = self.open_reads > 0 or bool(self.running())
-        return to_request(self._unended(), is_running=is_running, is_held=self._holds > 0)
+        branches = {self._branches.root, *self._branches.tasks}
+        has_timer = has_deadline(self._timeouts, branches) if self._timeouts else False
+        return to_request(self._unended(), is_running=is_running, is_held=self._holds > 0, has_timer=has_timer)
 
     async def _ask_worker(self, request: Wait, changed: asyncio.Future[None]) -> Wakeup | None:
         """Return the reply to a request, or None as soon as the attempt has changed."""

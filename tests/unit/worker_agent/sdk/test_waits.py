@@ -23,6 +23,8 @@ from coordinator.common.model.errors import (
 from coordinator.features.tasks.waits import SIGNALS_MAX
 from worker_agent import App, BlockingContext, Context
 from worker_agent.errors import NonDeterministic
+from worker_agent.runtime.requests import Wait
+from worker_agent.tasks.executor.waiting import in_memory_s
 from worker_agent.testing import AppTester
 
 DAY_S = 86_400
@@ -440,3 +442,35 @@ async def test_a_pipeline_item_takes_its_signals_along() -> None:
     for value in (1, 2):
         await tester.signal(item, "open", value)
     assert await tester.result(item) == [1, 2]
+
+
+@pytest.mark.parametrize("place", ["handler", "branch", "after the start", "nowhere"])
+async def test_a_timeout_of_asyncio_keeps_a_parent_in_memory(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A parent that left memory would lose the timer, and accept its child's result however late."""
+    stays: list[bool] = []
+    is_waiting = asyncio.Event()
+
+    def note_stay(tester: AppTester, wait: Wait, entries: int, idle_attempts: int) -> float:
+        if wait.children:
+            stays.append(in_memory_s(wait, entries, idle_attempts) == math.inf)
+            is_waiting.set()
+        return math.inf
+
+    async def child() -> str:
+        await is_waiting.wait()
+        return "done"
+
+    async def limited(result: Awaitable[Any]) -> Any:
+        async with asyncio.timeout(None if place == "nowhere" else 3600):
+            return await result
+
+    async def work(ctx: Context) -> Any:
+        if place == "branch":
+            return await asyncio.create_task(limited(ctx.call(child)))
+        if place == "after the start":
+            return await limited(asyncio.create_task(ctx.call(child)))
+        return await limited(ctx.call(child))
+
+    monkeypatch.setattr(AppTester, "_in_memory_s", note_stay)
+    assert await make_tester(work, child).run("work") == "done"
+    assert set(stays) == {place != "nowhere"}
