@@ -59,7 +59,7 @@ class Due(NamedTuple):
     signal: Signal | None
 
 
-def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool, has_timer: bool = False) -> Wait:
+def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool, has_timer: bool) -> Wait:
     """Return one request for all the waits of an attempt.
 
     Args:

@@ -9,6 +9,7 @@ asyncio cannot list a task's timeouts, so entering and leaving one are wrapped.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Collection
 from contextvars import ContextVar
 from functools import cache, wraps
@@ -44,6 +45,27 @@ def track_timeouts() -> None:
     timeout_class: Any = asyncio.Timeout
     timeout_class.__aenter__ = enter_tracked
     timeout_class.__aexit__ = leave_tracked
+    if sys.version_info < (3, 12):
+        _track_wait_for()
+
+
+def _track_wait_for() -> None:
+    """Count `asyncio.wait_for` as a block. From Python 3.12 on, it is one."""
+    wait_for = asyncio.wait_for
+
+    @wraps(wait_for)
+    async def wait_for_tracked(fut: Any, timeout: float | None) -> Any:  # noqa: ASYNC109 - The names are asyncio's.
+        blocks = open_timeouts.get()
+        if blocks is None:
+            return await wait_for(fut, timeout)
+        block = asyncio.timeout(timeout)  # It is never entered, and only holds the deadline.
+        blocks[block] = asyncio.current_task()
+        try:
+            return await wait_for(fut, timeout)
+        finally:
+            del blocks[block]
+
+    vars(asyncio)["wait_for"] = wait_for_tracked
 
 
 def has_deadline(blocks: Blocks, tasks: Collection[object]) -> bool:

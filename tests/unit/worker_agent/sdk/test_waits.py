@@ -444,7 +444,7 @@ async def test_a_pipeline_item_takes_its_signals_along() -> None:
     assert await tester.result(item) == [1, 2]
 
 
-@pytest.mark.parametrize("place", ["handler", "branch", "after the start", "nowhere"])
+@pytest.mark.parametrize("place", ["handler", "branch", "after the start", "wait_for", "nowhere"])
 async def test_a_timeout_of_asyncio_keeps_a_parent_in_memory(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A parent that left memory would lose the timer, and accept its child's result however late."""
     stays: list[bool] = []
@@ -465,6 +465,8 @@ async def test_a_timeout_of_asyncio_keeps_a_parent_in_memory(place: str, monkeyp
             return await result
 
     async def work(ctx: Context) -> Any:
+        if place == "wait_for":
+            return await asyncio.wait_for(ctx.call(child), 3600)
         if place == "branch":
             return await asyncio.create_task(limited(ctx.call(child)))
         if place == "after the start":

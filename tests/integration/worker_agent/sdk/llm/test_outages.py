@@ -283,7 +283,7 @@ async def test_an_error_with_the_status_200_counts(tasks: Tasks, provider: Provi
         (with_langchain, web.json_response({"error": error})),
         (with_responses, stream_of(failed)),
         (with_responses, stream_of({"type": "error", **error})),
-        (with_gemini, stream_of({"error": {"code": 503, "status": code, "message": "try later"}})),
+        (with_gemini, stream_of({"error": {"code": 503 if expected is ModelOutage else 400, "message": "try later"}})),
     ):
         provider.script.append(reply)
         found = await ending(tasks, client)
