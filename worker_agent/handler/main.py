@@ -82,6 +82,7 @@ from worker_agent.runtime.logs import AttemptLog, capture_output, current_logs
 from worker_agent.runtime.metering.attribution import PROCESS
 from worker_agent.runtime.outages import classify
 from worker_agent.runtime.replay.failures import is_replayed
+from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.requests import (
     Append,
     AwaitProvider,
@@ -378,6 +379,7 @@ def main(target: str) -> None:
     skip_breakpoints(_debugging_advice)
     carry_context()
     meter_clients()  # Before the import, which may call a model too.
+    track_timeouts()  # The app may import `wait_for` by its name.
     data_files = DataFileReporter(code.is_library)
     app: App | ConfigError
     try:

@@ -466,12 +466,12 @@ async def test_a_timeout_of_asyncio_keeps_a_parent_in_memory(place: str, monkeyp
 
     async def work(ctx: Context) -> Any:
         if place == "wait_for":
-            return await asyncio.wait_for(ctx.call(child), 3600)
+            return await asyncio.wait_for(ctx.call("child"), 3600)
         if place == "branch":
-            return await asyncio.create_task(limited(ctx.call(child)))
+            return await asyncio.create_task(limited(ctx.call("child")))
         if place == "after the start":
-            return await limited(asyncio.create_task(ctx.call(child)))
-        return await limited(ctx.call(child))
+            return await limited(asyncio.create_task(ctx.call("child")))
+        return await limited(ctx.call("child"))
 
     monkeypatch.setattr(AppTester, "_in_memory_s", note_stay)
     assert await make_tester(work, child).run("work") == "done"
