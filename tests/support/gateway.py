@@ -37,4 +37,5 @@ def gateway_cluster(directory: Path, *workers: dict[str, Any]) -> Iterator[Local
 
 def gateway_address(cluster: LocalCluster, worker_id: str) -> str:
     """Return the host:port of a worker's gateway."""
-    return cluster.client().tasks.catalog().instances[worker_id].gateway_address
+    with cluster.client() as client:  # Tests call this for each request, and an open client keeps a thread busy.
+        return client.tasks.catalog().instances[worker_id].gateway_address

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import pytest
 import requests
 
-from coordinator.client import mint_user_token, records
+from coordinator.client import ClusterClient, mint_user_token, records
 from coordinator.dev.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
@@ -27,6 +28,11 @@ class Chats:
     cluster: LocalCluster
     model: ScriptedModel
     service_token: str
+
+    @cached_property
+    def client(self) -> ClusterClient:
+        """One client for all polling, because each has a thread and connections until the cluster ends."""
+        return self.cluster.client()
 
     def url(self, worker_id: str = "w1") -> str:
         """Return the address of a gateway."""
@@ -64,11 +70,11 @@ class User:
 
     def events(self, thread: str) -> list[records.ThreadEvent]:
         """Return a thread's transcript."""
-        return list(self.chats.cluster.client().threads.read(thread, user=self.name, limit=1_000).events)
+        return list(self.chats.client.threads.read(thread, user=self.name, limit=1_000).events)
 
     def runner_of(self, turn: str) -> str:
         """Return the worker that runs a turn."""
-        return self.chats.cluster.client().tasks.handle(turn).get().attempts[-1].instance_id
+        return self.chats.client.tasks.handle(turn).get().attempts[-1].instance_id
 
 
 @contextmanager
