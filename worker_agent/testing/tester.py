@@ -129,7 +129,9 @@ class AppTester:
         self._services = Services(
             holder=self._cluster.holder,
             clock=clock,
-            supervisor=LocalProcess(app, self._runner, connect=self._connect, errors=self._errors, rehearses=replay),
+            supervisor=LocalProcess(
+                app, self._runner, connect=self._connect, errors=self._errors, checks_replay=replay
+            ),
             router=MemoryBlobRouter(self._cluster.blobs, self._cluster.state),
             cache=MemoryVersions(self),
             settings=config.tasks,

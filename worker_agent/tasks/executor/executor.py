@@ -46,7 +46,7 @@ from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
 from worker_agent.tasks.executor.registration import Registration
-from worker_agent.tasks.executor.reload import Reloader
+from worker_agent.tasks.executor.reload import AppReloader
 from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.source import AppSource, LoadConfig
 from worker_agent.tasks.executor.stream import Streams
@@ -115,7 +115,7 @@ class Executor:
         self._webhook_paths: list[str] = []
         endpoint = os.environ.get(TERMINAL_VARIABLE)
         self._terminal = Terminal(endpoint, settings.id) if endpoint else None
-        self._reloader = Reloader(
+        self._reloader = AppReloader(
             self,
             source=self._source,
             supervisor=self._supervisor,
@@ -318,7 +318,7 @@ class Executor:
         )
 
     def reload(self, grace_s: float) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
-        """See `Reloader.reload`."""
+        """See `AppReloader.reload`."""
         return self._reloader.reload(grace_s)
 
     def processes_by_pool(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> dict[str, int]:

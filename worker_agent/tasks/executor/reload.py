@@ -44,7 +44,7 @@ class Instance(Protocol):
     def on_reloaded(self, app: LoadedApp, request: RegisterAppRequest) -> None: ...
 
 
-class Reloader:
+class AppReloader:
     """Runs the reloads of one instance."""
 
     def __init__(

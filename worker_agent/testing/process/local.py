@@ -20,7 +20,7 @@ from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.process import RunningAttempt
 from worker_agent.testing.cluster import FOREVER_S
-from worker_agent.testing.process.rehearsal import rehearse
+from worker_agent.testing.process.replay_check import check_replay
 from worker_agent.testing.process.transport import Transport
 
 PATIENCE_S = 0.25
@@ -42,7 +42,7 @@ class LocalProcess:
         *,
         connect: Callable[[ExecutorAttempt], Transport],
         errors: dict[str, BaseException],
-        rehearses: bool,
+        checks_replay: bool,
     ) -> None:
         """What a handler raises is put into `errors`, by its task's id."""
         self.temporary = tempfile.gettempdir()
@@ -52,7 +52,7 @@ class LocalProcess:
         self._runner = runner
         self._connect = connect
         self._errors = errors
-        self._rehearses = rehearses
+        self._checks_replay = checks_replay
         self._running_s: defaultdict[str, float] = defaultdict(float)
         """By task, how long its earlier attempts took in real time."""
 
@@ -95,22 +95,22 @@ class LocalProcess:
     async def _run_handler(self, transport: Transport, invocation: Invocation) -> RunResult | BaseException:
         """Return the handler's exception instead of raising it. In a task, SystemExit would end the event loop."""
         try:
-            return await self._run_and_rehearse(transport, invocation)
+            return await self._run_and_check(transport, invocation)
         except GeneratorExit:
             raise
         except BaseException as error:
             return error
 
-    async def _run_and_rehearse(self, transport: Transport, invocation: Invocation) -> RunResult:
+    async def _run_and_check(self, transport: Transport, invocation: Invocation) -> RunResult:
         started_s = time.monotonic()
         patience_s = PATIENCE_S + self._running_s[invocation.task_id]
         invocation = invocation._replace(patience_s=patience_s)
         result, changes, finish_reason = await self._runner.run(invocation, transport)
         await asyncio.sleep(0)  # A lazy append may not have been served yet.
         is_batch = self._app.handlers[invocation.name].batch_size > 0
-        if self._rehearses and not is_batch:
+        if self._checks_replay and not is_batch:
             patience_s += time.monotonic() - started_s
-            await rehearse(self._runner, invocation._replace(patience_s=patience_s), transport)
+            await check_replay(self._runner, invocation._replace(patience_s=patience_s), transport)
         changes = await transport.prepare_commit(changes)
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, finish_reason=finish_reason), changes
 

@@ -38,7 +38,7 @@ class Test(Protocol):
 
 @dataclass
 class Trace:
-    """What one attempt has done, for its rehearsal."""
+    """What one attempt has done, for the check of its replay."""
 
     journal: list[JournalEntry] = field(default_factory=list)
     """The entries that it has read or added."""

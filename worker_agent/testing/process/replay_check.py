@@ -13,7 +13,7 @@ from worker_agent.runtime.requests import Invocation, R, Request
 from worker_agent.testing.process.transport import OUTPUT_KINDS, Transport
 
 
-async def rehearse(runner: Runner, invocation: Invocation, original: Transport) -> None:
+async def check_replay(runner: Runner, invocation: Invocation, original: Transport) -> None:
     """Raise NonDeterministic if a replay makes other calls than the attempt has made through `original`."""
     trace = original.trace
     has_steps = any(entry.kind not in OUTPUT_KINDS for entry in trace.journal)
@@ -22,7 +22,7 @@ async def rehearse(runner: Runner, invocation: Invocation, original: Transport) 
     if trace.has_polled:  # The reads that it has dropped cannot be repeated.
         return
 
-    replay = _Rehearsal(original)
+    replay = _ReplayRuntime(original)
     failure = None
     try:
         await runner.run(invocation._replace(may_resume=True, is_same_code=True), replay)
@@ -47,7 +47,7 @@ async def rehearse(runner: Runner, invocation: Invocation, original: Transport) 
     ) from failure
 
 
-class _Rehearsal:
+class _ReplayRuntime:
     """A `Runtime` that passes reads on to the original attempt, and drops or refuses the rest."""
 
     def __init__(self, original: Transport) -> None:
