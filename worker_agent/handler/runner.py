@@ -197,6 +197,7 @@ class Runner:
                             f"raises {type(error).__name__}",
                             location=locate_raise(error),
                             error=describe_error(error)[:200],
+                            error_type=type(error),
                         )
                     raise
                 replay.check()

@@ -43,7 +43,8 @@ DAY_S = 86_400
 def reload(session: Session, worker_ids: tuple[str, ...], grace_s: float, wait_s: float, force: bool) -> None:
     """Deploy the app's files as they are on each worker's disk now, without an outage.
 
-    First it rehearses the new code on this machine, as `clusterctl rehearse` does, and stops if a task would pause.
+    First it rehearses the new code on this machine, as `clusterctl rehearse` does, and stops if a task would pause or
+    lose its handler, or if the rehearsal fails.
 
     Reloads the named workers, or all that run an app, one at a time. Each one imports the app with its libraries, its
     --env-file and its [llm] settings, runs the startup hooks and health checks, and then gives the new version all new

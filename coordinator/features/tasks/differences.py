@@ -24,8 +24,8 @@ class Difference:
     step: str = ""
     inputs: tuple[str, ...] = ()
     location: str = ""
-    is_exception: bool = False
-    """Whether the handler raises instead of making the recorded call. It is not stored."""
+    may_be_io_error: bool = False
+    """Whether the handler raises an error that a broken connection could cause. It is not stored."""
     can_keep_reply: bool = False
 
 

@@ -16,6 +16,17 @@ from worker_agent.runtime.replay.records import CallRecord
 ADVICE = "roll back, or use ctx.patched; take times and random values from ctx.now(), ctx.uuid() or a step"
 _CONFLICT_ADVICE = "make the tasks serial, or append to a log instead"
 _ENTRY_DESCRIPTIONS = {"read": "a read of", "wait": "the wait", "wake": "the end of"}
+_PROGRAMMING_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    NameError,
+    TypeError,
+    ValueError,
+)
+"""A client library reports a broken connection with none of these."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,6 +41,7 @@ class Action:
     """Set if it is a step."""
     error: str = ""
     """Set if it raises: the exception with its message, which may quote a user's values."""
+    error_type: type[Exception] | None = None
 
 
 def closest_action(missing: CallRecord, actions: Sequence[Action]) -> Action:
@@ -56,7 +68,7 @@ def explain(missing: CallRecord, action: Action) -> Difference:
         step=missing.name,
         inputs=inputs,
         location=action.location,
-        is_exception=bool(action.error),
+        may_be_io_error=action.error_type is not None and not issubclass(action.error_type, _PROGRAMMING_ERRORS),
     )
 
 

@@ -165,7 +165,13 @@ class Order:
             self._queued_callers -= 1
 
     async def catch_up(
-        self, text: str, *, identity: CallIdentity | None = None, location: str = "", error: str = ""
+        self,
+        text: str,
+        *,
+        identity: CallIdentity | None = None,
+        location: str = "",
+        error: str = "",
+        error_type: type[Exception] | None = None,
     ) -> None:
         """Wait until the replay is over. The arguments describe what the handler does, as an `Action`."""
         # Just after a replay, the calls that have waited for its end go first.
@@ -173,7 +179,7 @@ class Order:
             return
         end_of_replay = self._loop.create_future()
         location = location or locate_call(self._branches.root)
-        action = Action(text=text, location=location, identity=identity, error=error)
+        action = Action(text=text, location=location, identity=identity, error=error, error_type=error_type)
         if self._unmatched:
             self._on_blocked(next(iter(self._unmatched)), action)
         self._new_calls[end_of_replay] = action

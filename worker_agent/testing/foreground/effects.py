@@ -52,6 +52,8 @@ class EffectGuard:
         self._exempt: threading.Thread | None = None
         self.covers_libraries = False
         """Whether the kernel refuses the effects of compiled code."""
+        self.has_cut_connections = False
+        """Whether the app had a connection open. Its use raises an ordinary error, which the guard does not see."""
         sys.addaudithook(self._audit)
         patch_on_import({"grpc._channel": _audit_grpc, "grpc.aio._channel": _audit_grpc})
 
@@ -85,6 +87,7 @@ class EffectGuard:
             with socket.socket(fileno=os.dup(descriptor)) as connection, socket.socket() as unconnected:
                 if connection.getpeername():  # An event loop's socket pair has no names.
                     os.dup2(unconnected.fileno(), descriptor)
+                    self.has_cut_connections = True
         elif stat.S_ISREG(mode) and not self._may_change(path) and not os.path.sameopenfile(descriptor, 2):
             if access := fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE:
                 # A write-only file is usually a log, which should not keep the handler from running.

@@ -14,15 +14,15 @@ from coordinator.common.config.env_file import read_env_file
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES
 from coordinator.features.deployments.rehearsal.job import AppCode, Failure, Job
-from worker_agent.handler.loader import add_app_directory, load_app, locate_error
+from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.process.environment import is_secret
-from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.intercept import meter_clients
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.sdk.app import App
 from worker_agent.testing.foreground.effects import EffectGuard
 from worker_agent.testing.rehearsal.command import Command
-from worker_agent.testing.rehearsal.trials import Trials, refuse_effect, try_startup_hooks
+from worker_agent.testing.rehearsal.hooks import run_startup_hooks
+from worker_agent.testing.rehearsal.trials import Trials, refuse_effect
 
 
 def main(job: Job, command: Command) -> None:
@@ -37,7 +37,7 @@ def main(job: Job, command: Command) -> None:
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     if job.runs_hooks:
-        loop.run_until_complete(_run_hooks(app))
+        loop.run_until_complete(run_startup_hooks(app))
     guard.disconnect()
     loop.run_until_complete(_rehearse(job, app=app, guard=guard, command=command))
 
@@ -59,25 +59,16 @@ def _enter(code: AppCode) -> None:
     sys.dont_write_bytecode = True
 
 
-async def _run_hooks(app: App) -> None:
-    for hook in app.startup_hooks:
-        try:
-            await invoke(hook)
-        except Exception as error:
-            raise ConfigError([f"a startup hook failed: {locate_error(error)}"]) from None
-
-
 async def _rehearse(job: Job, *, app: App, guard: EffectGuard, command: Command) -> None:
     # On a thread, because a handler may block the event loop.
     deadline = threading.Timer(job.duration_s_max, _exit)
     deadline.start()
     command.receiver.start()
+    guard.enforce(exempt=command.receiver)  # Before the first await, during which a hook's pool could connect again.
     trials = Trials(app, job, command)
     tasks = await trials.load(job.task_ids)
     _discard_output()
-    guard.enforce(exempt=command.receiver)
-    have_hooks_run = job.runs_hooks or await try_startup_hooks(app)
-    await trials.run(tasks, may_enter_steps=guard.covers_libraries, have_hooks_run=have_hooks_run)
+    await trials.run(tasks, may_enter_steps=guard.covers_libraries, has_cut_connections=guard.has_cut_connections)
 
 
 def _discard_output() -> None:

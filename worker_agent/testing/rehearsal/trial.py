@@ -22,7 +22,6 @@ from worker_agent.handler.runner import Runner
 from worker_agent.runtime import requests
 from worker_agent.runtime.locations import locate_raise
 from worker_agent.runtime.replay.fatal import Fatal
-from worker_agent.runtime.replay.identity import FUNCTION_INPUT
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.records import CallRecord
@@ -34,7 +33,7 @@ from worker_agent.testing.rehearsal.command import ReadFailed
 
 BLOCKED_S = 0.01
 """After this long, a blocked replay asks to `Linger`, and the next trial starts. That decides nothing."""
-_HOOKS_DOUBT = "the cause may be that a startup hook could not run without effects; see --run-hooks"
+_CONNECTION_DOUBT = "the cause may be that it uses a connection outside a step, which a rehearsal cuts"
 
 
 class _Stopped(BaseException):
@@ -48,7 +47,7 @@ class Trial:
         stored: The task, with its journal loaded.
         all_started: Set once every trial has started. Only then does a blocked replay use up its patience.
         may_enter_steps: Whether the kernel refuses the effects of an unfinished step that has recorded calls inside.
-        have_hooks_run: Whether the app is in the state in which a worker would have it.
+        has_cut_connections: Whether the import or a startup hook had opened a connection, which now fails.
     """
 
     def __init__(
@@ -57,7 +56,7 @@ class Trial:
         *,
         all_started: asyncio.Event,
         may_enter_steps: bool,
-        have_hooks_run: bool,
+        has_cut_connections: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self.verdict: asyncio.Future[Verdict] = self._loop.create_future()
@@ -66,7 +65,7 @@ class Trial:
         self._stored = stored
         self._all_started = all_started
         self._may_enter_steps = may_enter_steps
-        self._have_hooks_run = have_hooks_run
+        self._has_cut_connections = has_cut_connections
         self._reads = Reads()
         self._has_entered_graph = False
 
@@ -111,10 +110,8 @@ class Trial:
         raise _Stopped
 
     def _differs(self, difference: Difference) -> None:
-        # Without its hooks, a handler lacks a client or a setting. It then raises, or passes something else to a step.
-        has_other_arguments = any(name != FUNCTION_INPUT for name in difference.inputs)
-        is_in_doubt = not self._have_hooks_run and (difference.is_exception or has_other_arguments)
-        self._decide("differs", difference=difference, reason=_HOOKS_DOUBT if is_in_doubt else "")
+        is_in_doubt = self._has_cut_connections and difference.may_be_io_error
+        self._decide("differs", difference=difference, reason=_CONNECTION_DOUBT if is_in_doubt else "")
 
     def _decide(self, outcome: Outcome, *, difference: Difference | None = None, reason: str = "") -> None:
         """Keep the first verdict. A handler that catches `_Stopped` goes on in a way that the real task would not."""

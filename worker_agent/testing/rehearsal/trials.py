@@ -19,7 +19,6 @@ from coordinator.features.deployments.rehearsal.job import Job, Verdict
 from coordinator.features.deployments.rehearsal.reads import GetTask
 from coordinator.features.tasks import model
 from worker_agent.handler.runner import Runner
-from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.locations import locate_here
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sdk.app import App
@@ -30,10 +29,9 @@ from worker_agent.testing.rehearsal.trial import Trial
 LOADS_IN_FLIGHT_MAX = 16
 TURN_S = 0.25
 """The next trial starts after this long, even if the handler of the last one is still busy or sleeps."""
-HOOK_S_MAX = 5
 
 _on_effect: ContextVar[Callable[[str], object] | None] = ContextVar("on_effect", default=None)
-"""Tells the trial or the hook whose code is running that an effect was refused."""
+"""Tells the trial whose code is running that an effect was refused."""
 
 
 def refuse_effect(description: str) -> NoReturn:
@@ -43,26 +41,6 @@ def refuse_effect(description: str) -> NoReturn:
         place = locate_here()
         on_effect("it connects, writes or starts a program outside a step" + (place and f", at {place}"))
     raise PermissionError(f"a rehearsal has no effects: {description}")
-
-
-async def try_startup_hooks(app: App) -> bool:
-    """Run each hook as far as it gets without an effect. Return whether all have finished."""
-    finished = [await _try_hook(hook) for hook in app.startup_hooks]
-    return all(finished)
-
-
-async def _try_hook(hook: Callable[[], object]) -> bool:
-    loop = asyncio.get_running_loop()
-    is_refused = asyncio.Event()
-    context = copy_context()
-    context.run(_on_effect.set, lambda _: loop.call_soon_threadsafe(is_refused.set))
-    running = asyncio.create_task(invoke(hook), context=context)
-    refusal = asyncio.create_task(is_refused.wait())
-    await asyncio.wait([running, refusal], timeout=HOOK_S_MAX, return_when=asyncio.FIRST_COMPLETED)
-    has_finished = running.done() and not running.cancelled() and not running.exception()
-    running.cancel()
-    refusal.cancel()
-    return has_finished and not is_refused.is_set()
 
 
 class Trials:
@@ -96,14 +74,14 @@ class Trials:
         if task.state in model.FINAL_STATES or task.id != task_id:  # A pipeline item's next stage has another id.
             self._report(Verdict(task_id=task_id, outcome="not_checked", reason="it went on during the rehearsal"))
         elif handler is None:
-            self._report(Verdict(task_id=task_id, outcome="not_checked", reason="this app has no task of that name"))
+            self._report(Verdict(task_id=task_id, outcome="no_handler"))
         elif not stored.entries or handler.definition.resident_memory_mb:  # A resident starts from its checkpoint.
             self._report(Verdict(task_id=task_id, outcome="continues"))
         else:
             return stored
         return None
 
-    async def run(self, tasks: list[StoredTask], *, may_enter_steps: bool, have_hooks_run: bool) -> None:
+    async def run(self, tasks: list[StoredTask], *, may_enter_steps: bool, has_cut_connections: bool) -> None:
         """Return once every task has a verdict, which a handler can delay for ever."""
         all_started = asyncio.Event()
         trials = []
@@ -112,7 +90,7 @@ class Trials:
                 stored,
                 all_started=all_started,
                 may_enter_steps=may_enter_steps,
-                have_hooks_run=have_hooks_run,
+                has_cut_connections=has_cut_connections,
             )
             trials.append(trial)
             self._start(trial)

@@ -7,7 +7,6 @@ from contextlib import suppress
 
 from coordinator.api import records
 from coordinator.common.config.addresses import split_address
-from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError
 from coordinator.common.rpc.admin import NodesClient
@@ -31,7 +30,7 @@ def rehearse_reload(session: Session, workers: Sequence[records.WorkerApp], *, m
         moves_running: Whether the reload moves running tasks to the new code at once.
 
     Raises:
-        DefiniteError: A task would pause, or none of an app's workers is on this machine.
+        DefiniteError: A task would pause or lose its handler, the rehearsal has failed, or no worker is local.
     """
     workers_by_app: dict[str, list[records.WorkerApp]] = {}
     for worker in workers:
@@ -42,18 +41,19 @@ def rehearse_reload(session: Session, workers: Sequence[records.WorkerApp], *, m
         except _NotOnThisMachine:
             raise
         except CoordinatorError as error:
-            # That is no difference. If the app is really broken, the first worker says so, and keeps the old version.
-            echo(f"warning: reloading {app} without a rehearsal, which failed: {error}", err=True)
-            continue
+            raise DefiniteError(
+                f"no worker was reloaded, because the rehearsal of {app} failed: {error}\n"
+                "fix that, or skip the rehearsal with `clusterctl reload --force`"
+            ) from None
         if is_refused:
             raise DefiniteError(
-                "no worker was reloaded, because tasks would pause; put the change behind ctx.patched, "
-                "or pause them with `clusterctl reload --force`"
+                "no worker was reloaded, because tasks could not continue; put a changed call behind ctx.patched and "
+                "keep a task's old name, or deploy anyway with `clusterctl reload --force`"
             )
 
 
 def _rehearse_app(session: Session, workers: Sequence[records.WorkerApp], *, moves_running: bool) -> bool:
-    """Return whether a task would pause."""
+    """Return whether a task would pause or lose its handler."""
     names = {name for worker in workers for name in worker.names}
     chosen = take_sample(session, names=names)
     if not chosen.tasks and not chosen.warnings:

@@ -29,16 +29,16 @@ EXIT_WOULD_PAUSE = 5
     show_default=True,
     help="Replay at most this many.",
 )
-@click.option("--run-hooks", "runs_hooks", is_flag=True, help="Let the app's startup hooks connect and write.")
+@click.option("--skip-hooks", "skips_hooks", is_flag=True, help="Do not run the app's startup hooks.")
 @pass_session
-def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
+def rehearse(session: Session, app: str, count: int, skips_hooks: bool) -> None:
     """Check whether the code in this directory could continue the cluster's unfinished tasks.
 
-    It replays the journals of a sample of them. No step or model call runs, and nothing is written. The output has task
-    ids and names from your code, and no user's values.
+    It imports the app, runs its startup hooks, and replays the journals of a sample of the tasks. No step or model call
+    runs, and no replay writes anything. The output has task ids and names from your code, and no user's values.
 
-    Exits with status 5 if a task would pause, and 1 if the app cannot be imported or no task can be listed.
-    Tasks that could not be checked, or are paused already, do not change the status.
+    Exits with status 5 if a task would pause or lose its handler, and 1 if the app cannot start or no task can be
+    listed. Tasks that could not be checked, are paused already, or belong to another app do not change the status.
 
     \b
     Examples:
@@ -51,7 +51,7 @@ def rehearse(session: Session, app: str, count: int, runs_hooks: bool) -> None:
     if hash_seed is None and chosen.tasks:
         chosen.warnings.append("tasks.hash_seed is unknown, so a set may have another order than in the workers")
     report = rehearsal.rehearse(
-        session, code, chosen, hash_seed=hash_seed or 0, environment=os.environ, runs_hooks=runs_hooks
+        session, code, chosen, hash_seed=hash_seed or 0, environment=os.environ, runs_hooks=not skips_hooks
     )
     session.show(report_to_plain(report), lambda: report_text(report))
     if report.is_refused:

@@ -40,10 +40,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     duration_s_max: float
     """For all replays together."""
     runs_hooks: bool
-    """Whether the startup hooks may have effects."""
+    """Whether to run the startup hooks, which may connect and write."""
 
 
-Outcome: TypeAlias = Literal["continues", "differs", "not_checked"]
+Outcome: TypeAlias = Literal["continues", "differs", "no_handler", "not_checked"]
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -57,7 +57,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Failure(msgspec.Struct, frozen=True, tag=True):
-    """The app could not be imported."""
+    """The app could not be imported or started."""
 
     message: str
 

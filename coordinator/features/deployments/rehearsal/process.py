@@ -33,7 +33,7 @@ ERROR_CHARS_MAX = 2_000
 
 
 class CannotRehearse(ConfigError):
-    """The app could not be loaded here, so no task was replayed."""
+    """The app could not be started here, or its process has died."""
 
 
 def run_process(
@@ -48,7 +48,7 @@ def run_process(
         account: Who it runs as; None for this process's account.
 
     Raises:
-        CannotRehearse: The app could not be imported.
+        CannotRehearse: The app could not be imported or started, or the process has died.
     """
     # Whatever it stores of a user, such as a workspace, is removed however it ends.
     with tempfile.TemporaryDirectory(prefix="rehearsal-") as scratch, tempfile.TemporaryFile() as errors:
@@ -68,7 +68,7 @@ def run_process(
         conversation.join(DRAIN_S_MAX)
         if conversation.failure:
             raise CannotRehearse([conversation.failure])
-        if ending and not conversation.verdicts:
+        if ending:
             # The process closes this stream before it runs a handler, so it has no user's values.
             errors.seek(0)
             output = errors.read().decode(errors="replace")[-ERROR_CHARS_MAX:]

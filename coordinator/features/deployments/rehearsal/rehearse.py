@@ -22,7 +22,7 @@ from coordinator.features.deployments.rehearsal.process import run_process
 from coordinator.features.deployments.rehearsal.reads import Read, ReadBlobPart, make_read
 from coordinator.features.deployments.rehearsal.report import Report, add_verdicts
 from coordinator.features.tasks import model
-from coordinator.features.tasks.client import open_router
+from coordinator.features.tasks.client import TasksClient, open_router
 
 TASKS_DEFAULT = 200
 JOURNALS_PER_TASK = 4
@@ -86,7 +86,7 @@ class _Tasks:
         return Sample(sample.choose_to_replay(found, journals, count), len(started), warnings)
 
     async def _list_started(self) -> tuple[list[TaskInfo], list[str]]:
-        """Return the unfinished tasks that have had an attempt, and why some may be missing."""
+        """Return the unfinished tasks that are worth trying, and why some may be missing."""
         states = [task_pb2.TASK_STATE_WAITING, task_pb2.TASK_STATE_RUNNING]
         request = task_pb2.ListTasksRequest(states=states, limit=model.LIST_TASKS_MAX)
         tasks: dict[str, TaskInfo] = {}
@@ -107,7 +107,7 @@ class _Tasks:
             raise DefiniteError(f"cannot list the tasks of {len(silent_shards)} shards; see `clusterctl status`")
         if silent_shards:
             warnings.append(f"{len(silent_shards)} shards did not answer, so their tasks were not tried")
-        return [task for task in tasks.values() if task.attempts], warnings
+        return sample.find_candidates(list(tasks.values())), warnings
 
 
 def take_sample(session: Session, count: int = TASKS_DEFAULT, *, names: Collection[str] = ()) -> Sample:
@@ -127,7 +127,7 @@ def rehearse(
     hash_seed: int,
     environment: Mapping[str, str],
     account: Account | None = None,
-    runs_hooks: bool = False,
+    runs_hooks: bool = True,
     moves_running: bool = False,
 ) -> Report:
     """Replay a sample with some code.
@@ -139,11 +139,11 @@ def rehearse(
         hash_seed: That of the cluster's handlers. With another, they would iterate over a set in another order.
         environment: The variables of the process that imports the app.
         account: Who that process runs as, instead of this one's account.
-        runs_hooks: Let the app's startup hooks have their effects.
+        runs_hooks: Whether to run the app's startup hooks, which may connect and write.
         moves_running: Whether running tasks would change to the new code at once.
 
     Raises:
-        CannotRehearse: The app could not be imported.
+        CannotRehearse: The app could not be imported or started, or its process has died.
     """
     config = session.load_config() or config_without_cluster()
     job = Job(
@@ -176,5 +176,7 @@ def rehearse(
             reason = "it went on during the rehearsal"
             verdicts[task.id] = Verdict(task_id=task.id, outcome="not_checked", reason=reason)
     report = Report(under_way=chosen.under_way, warnings=list(chosen.warnings))
-    add_verdicts(report, chosen.tasks, verdicts, moves_running=moves_running)
+    definitions = session.client(TasksClient).catalog().tasks
+    own_names = {name for name, definition in definitions.items() if definition.app == code.app}
+    add_verdicts(report, chosen.tasks, verdicts, own_names=own_names, moves_running=moves_running)
     return report

@@ -1,12 +1,12 @@
 """Count a rehearsal's verdicts, and decide whether they refuse a deployment. Pure.
 
-The invariant: only a difference refuses, and only if the deployment would cause a pause. So the task must not be paused
-already, and the difference must not be in doubt.
+The invariant: a deployment is refused only if it would stop a task. Either it removes the task's handler, or it causes
+a pause. For that, the task must not be paused already, and the difference must not be in doubt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -20,6 +20,8 @@ from coordinator.features.tasks.differences import Difference, difference_id
 
 GROUPS_SHOWN_MAX = 10
 _STILL_RUNNING = "it is running now, and meets the new code only if it waits or is retried"
+_NO_HANDLER = "the new code has no task of that name, so these would wait for ever; keep the name, or cancel them"
+_OTHER_APP = "this app has no task of that name, and the cluster has it from another app"
 
 
 @dataclass(kw_only=True)
@@ -41,12 +43,13 @@ class Report:
     """The result of a rehearsal. Each task that was tried is in `would_continue` or in one group."""
 
     under_way: int
-    """The tasks that have started and not finished, from which the sample was taken."""
+    """The unfinished tasks from which the sample was taken."""
     tried: int = 0
     would_continue: int = 0
     would_resume: int = 0
     """Those of `would_continue` that are paused now."""
     would_pause: list[Group] = field(default_factory=list)
+    would_lose_handler: list[Group] = field(default_factory=list)
     may_pause: list[Group] = field(default_factory=list)
     stay_paused: list[Group] = field(default_factory=list)
     not_checked: list[Group] = field(default_factory=list)
@@ -56,13 +59,26 @@ class Report:
     @property
     def is_refused(self) -> bool:
         """Whether a deployment should not go ahead."""
-        return bool(self.would_pause)
+        return bool(self.would_pause or self.would_lose_handler)
 
 
 def add_verdicts(
-    report: Report, tasks: Sequence[TaskInfo], verdicts: Mapping[str, Verdict], *, moves_running: bool
+    report: Report,
+    tasks: Sequence[TaskInfo],
+    verdicts: Mapping[str, Verdict],
+    *,
+    own_names: Collection[str],
+    moves_running: bool,
 ) -> None:
-    """Count the verdict of each task. Unless the deployment `moves_running` tasks, those may finish on the old code."""
+    """Count the verdict of each task.
+
+    Args:
+        report: Receives the counts.
+        tasks: Those that were tried.
+        verdicts: By task id.
+        own_names: The task names that earlier versions of the rehearsed app have registered.
+        moves_running: Whether running tasks change to the new code at once. Otherwise they may finish on the old code.
+    """
     for task in tasks:
         verdict = verdicts[task.id]
         report.tried += 1
@@ -72,6 +88,14 @@ def add_verdicts(
                 report.would_resume += 1
             continue
         group = Group(name=task.name, example=task.id, reason=verdict.reason)
+        if verdict.outcome == "no_handler":
+            if task.name in own_names:
+                group.reason = _NO_HANDLER
+                _merge(report.would_lose_handler, group)
+            else:
+                group.reason = _OTHER_APP
+                _merge(report.not_checked, group)
+            continue
         if verdict.difference is None:
             _merge(report.not_checked, group)
             continue
@@ -111,6 +135,7 @@ def report_text(report: Report) -> str:
     paragraphs = []
     for label, groups in (
         ("would pause", report.would_pause),
+        ("would lose their handler", report.would_lose_handler),
         ("may pause", report.may_pause),
         ("would stay paused", report.stay_paused),
         ("not checked", report.not_checked),

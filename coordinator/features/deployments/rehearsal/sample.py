@@ -32,6 +32,14 @@ def is_running_code(task: TaskInfo) -> bool:
     return has_open_attempt and not task.HasField("wait")
 
 
+def find_candidates(tasks: Sequence[TaskInfo]) -> list[TaskInfo]:
+    """Return the tasks that have started, and one of each other name, to check that it still has a handler."""
+    started = [task for task in tasks if task.attempts]
+    started_names = {task.name for task in started}
+    others_by_name = {task.name: task for task in tasks if task.name not in started_names}
+    return [*started, *others_by_name.values()]
+
+
 def choose_to_read(tasks: Sequence[TaskInfo], count: int) -> list[TaskInfo]:
     """Return the tasks whose journals are worth reading."""
     kinds = _group(tasks, _kind)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -170,26 +171,51 @@ def test_an_effect_outside_a_step_is_refused_and_spoils_no_other_replay(rehearse
     report = rehearse(APP.replace(CHARGE, effect + CHARGE).replace("def plain(", "def renamed("))
     reasons = {each["name"]: each["reason"] for each in report["not_checked"]}
     assert reasons["order"].endswith("outside a step, at new_shop.py:16")
-    assert reasons["plain"] == "this app has no task of that name"
+    assert reasons["plain"].endswith("from another app")
     assert not (tmp_path / CARD).exists()
     assert report["would_continue"] == STARTED - 2
 
 
-def test_a_hook_that_connects_causes_no_refusal(site: Site, rehearse: Rehearse) -> None:
-    """The handler lacks what the hook would have loaded, unless the operator lets it run."""
+def connecting_hook(site: Site) -> str:
+    """Return the source of a hook that keeps a connection open, and loads a value that a step needs."""
     port = site.model.url.rpartition(":")[2]
-    hook = f"""
+    return f"""
 RATES.clear()
 
 @app.on_startup
-def load_rates() -> None:
-    socket.create_connection(("127.0.0.1", {port})).close()
+def open_database() -> None:
+    global database
+    database = socket.create_connection(("127.0.0.1", {port}))
     RATES["EUR"] = 1
 """
-    (doubtful,) = rehearse(APP + hook)["may_pause"]
-    assert doubtful["difference"]["summary"].endswith("raises KeyError")
-    assert "startup hook" in doubtful["reason"]
-    assert rehearse(APP + hook, "--run-hooks")["would_continue"] == STARTED
+
+
+def test_a_hook_that_connects_causes_no_refusal(site: Site, rehearse: Rehearse) -> None:
+    """Nor does a query outside a step, which fails only because the rehearsal has cut the connection."""
+    querying = APP.replace("print(card)", "database.sendall(b'SELECT 1')")
+    assert rehearse(APP + connecting_hook(site))["would_continue"] == STARTED
+    (doubtful,) = rehearse(querying + connecting_hook(site))["may_pause"]
+    assert "uses a connection outside a step" in doubtful["reason"]
+
+
+def test_a_hook_that_connects_hides_no_difference(site: Site, rehearse: Rehearse) -> None:
+    """Neither a changed argument, nor a mistake in a handler."""
+    new = APP.replace("5 * RATES", "6 * RATES").replace('"plain", 1', '"plain", misspelled')
+    report = rehearse(new + connecting_hook(site), status=EXIT_WOULD_PAUSE)
+    assert {each["name"] for each in report["would_pause"]} == {"order", "plain"}
+
+
+def test_a_hook_that_fails_is_an_error_unless_it_is_skipped(site: Site, rehearse: Rehearse) -> None:
+    assert rehearse(APP + "app.on_startup(lambda: 1 / 0)", "--skip-hooks")["would_continue"] == STARTED
+    assert "a startup hook failed" in clusterctl(site.cluster, "rehearse new_shop:app", 1)
+
+
+def test_a_renamed_task_of_this_app_refuses(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)  # It has the old code's directory.
+    (tmp_path / "shop.py").write_text(APP.replace("def order(", "def purchase("))
+    said = clusterctl(site.cluster, "rehearse shop:app", EXIT_WOULD_PAUSE)
+    assert f"would lose their handler: 1 of task order, such as {site.order.id}" in said
 
 
 def test_an_app_that_cannot_be_imported_is_an_error(

@@ -38,7 +38,7 @@ def test_a_rare_path_is_replayed_even_beside_a_handler_whose_step_names_all_diff
     [
         ({}, "", False, "would pause"),
         ({"is_paused": True}, "", False, "would stay paused"),
-        ({}, "a hook has not run", False, "may pause"),
+        ({}, "a connection was cut", False, "may pause"),
         ({"wait": None}, "", False, "may pause"),
         ({"wait": None}, "", True, "would pause"),
     ],
@@ -51,6 +51,18 @@ def test_a_difference_refuses_only_if_the_deployment_would_cause_a_pause(
         each.id: Verdict(task_id=each.id, outcome="differs", difference=DIFFERENCE, reason=reason) for each in tasks
     }
     report = Report(under_way=2)
-    add_verdicts(report, tasks, verdicts, moves_running=moves_running)
+    add_verdicts(report, tasks, verdicts, own_names=(), moves_running=moves_running)
     assert report.is_refused == (label == "would pause")
     assert f"{label}: 2 of task order, such as 0\n  {DIFFERENCE.summary}\n  at shop.py:9" in report_text(report)
+
+
+def test_a_missing_handler_refuses_only_for_a_task_of_this_app() -> None:
+    tasks = [task(0, name="order"), task(1, name="mail")]
+    verdicts = {each.id: Verdict(task_id=each.id, outcome="no_handler") for each in tasks}
+    report = Report(under_way=2)
+    add_verdicts(report, tasks[1:], verdicts, own_names={"order"}, moves_running=False)
+    assert not report.is_refused
+    add_verdicts(report, tasks[:1], verdicts, own_names={"order"}, moves_running=False)
+    assert report.is_refused
+    assert "would lose their handler: 1 of task order" in report_text(report)
+    assert "not checked: 1 of task mail" in report_text(report)

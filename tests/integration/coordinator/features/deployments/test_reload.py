@@ -346,6 +346,61 @@ def test_a_reload_that_would_pause_a_task_is_refused_unless_it_is_forced(site: S
 
 
 @pytest.mark.full
+def test_a_reload_rehearses_with_the_startup_hooks(site: Site) -> None:
+    """An app whose hook writes or connects is refused for a difference, and only for that."""
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    hook = """
+@app.on_startup
+async def open_database():
+    global FIRST_STEP
+    import socket
+    socket.getaddrinfo("localhost", 5432)
+    FIRST_STEP = "reserve"
+"""
+    source = SOURCE.replace('"reserve"', '"not loaded"') + hook
+    site.write(source.replace("FIRST_STEP, word", "FIRST_STEP, asyncio.sleep, 0"))
+    status, said = site.reload()
+    assert (status, "would pause: 1 of task order" in said) == (1, True), said
+    assert "1 would continue" in site.deploy(source)
+    task.cancel()
+
+
+@pytest.mark.full
+def test_a_reload_that_removes_the_handler_of_an_unfinished_task_is_refused(site: Site) -> None:
+    """Also if the task has not started."""
+    waiting = site.client.tasks.submit("order")
+    delayed = site.client.tasks.submit("talk", delay_s=9_999)
+    wait_until(lambda: "approval" in waiting.get().waiting_reason, "the task waits")
+    renamed = SOURCE.replace("def order(", "def purchase(").replace("def talk(", "def speak(")
+    site.write(renamed)
+    status, said = site.reload()
+    assert (status, "2 would lose their handler" in said) == (1, True), said
+    waiting.cancel()
+    delayed.cancel()
+    site.deploy(renamed)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("source", "reason"),
+    [
+        (TWO + "import missing", "No module named 'missing'"),
+        (TWO.replace("    await ctx.step(FIRST", "    os._exit(3)\n    await ctx.step(FIRST"), "exited with status 3"),
+    ],
+    ids=["import", "crash"],
+)
+def test_a_reload_stops_if_its_rehearsal_fails(site: Site, source: str, reason: str) -> None:
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    site.write(source)
+    status, said = site.reload()
+    assert (status, said.count(reason), "reload --force" in said) == (1, 1, True), said
+    assert site.call("describe") == ["one", 1, "hello"]
+    task.cancel()
+
+
+@pytest.mark.full
 def test_a_reload_runs_nothing_for_a_worker_that_is_not_local(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """That all of its paths exist here does not make it local."""
     task = site.client.tasks.submit("order")
