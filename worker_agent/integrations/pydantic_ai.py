@@ -665,8 +665,9 @@ class _Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
             if run and isinstance(operation_id, durable.ToolsetValidateToolArgumentsId):
                 return await _run_tool(name, call, place=place, run=run, turn=None, transcript=None)
             has_effect = isinstance(operation_id, durable.CapabilityOperationId | durable.EventStreamHandlerId)
+            request = _request_digest(cache_key) if isinstance(operation_id, durable.ModelRequestId) else ""
             return await steps.run_step(
-                current_context(), name, call, place=place, role="tool" if has_effect else "model"
+                current_context(), name, call, place=place, role="tool" if has_effect else "model", request=request
             )
         finally:
             durable.record_durable_unit(executed=has_run)
@@ -733,6 +734,14 @@ def _place(operation: durable.DurableOperationId, run: RunContext[Any] | None, i
     if isinstance(operation, durable.CapabilityOperationId):
         place.append(_stable_digest(inputs[1]))
     return place
+
+
+def _request_digest(inputs: tuple[object, ...]) -> str:
+    """Return a digest of what a model request says: its instructions, messages and tools."""
+    _model_id, messages, _settings, parameters, *_ = cast(tuple[Any, ...], inputs)
+    # `_stable_digest` leaves out the fields with the instructions.
+    instructions = [each.content for each in parameters.instruction_parts or ()]
+    return _stable_digest([instructions, messages, parameters])
 
 
 def _stable_digest(value: object) -> str:

@@ -59,7 +59,8 @@ class Invocation(NamedTuple):
     thread_position: int = 0
     """For a turn: its thread, and the position of its message there."""
     accepted_differences: tuple[str, ...] = ()
-    """The ids of the differences in model calls despite which an operator lets the recorded replies stand."""
+    """The ids of the differences in model calls despite which an operator lets the recorded replies stand, in this
+    attempt. What earlier attempts have accepted is in the journal."""
     is_same_code: bool = False
     """Whether this very code has written the journal, so that only the system messages of a model call may differ."""
     is_rehearsal: bool = False

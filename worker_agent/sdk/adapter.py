@@ -19,6 +19,7 @@ from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.documents import PdfTexts
+from worker_agent.runtime.replay.agent_calls import REQUEST_INPUT
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
 from worker_agent.runtime.replay.scopes import acts_for_handler
@@ -93,6 +94,7 @@ class Adapter:
         role: Literal["tool", "model", "bookkeeping"],
         appends: Callable[[Any], Appends] | None = None,
         events: Callable[[Any], Events] | None = None,
+        request: str = "",
     ) -> Any:
         """Run `body` as a step, and return its result as plain JSON.
 
@@ -107,11 +109,14 @@ class Adapter:
                 changes to the same key, such as a deletion.
             events: Likewise, turns the result into `message_entry` and `result_entry` events. It is called only if the
                 task is a turn of a thread.
+            request: A digest of what the step sends to a model, or `UNKNOWN_REQUEST`. It is compared only after a
+                conflict on a state key, whose old value the request may have held.
         """
         ctx, logs = self.ctx, appends and (lambda result: _encode(appends(result)))
         if isinstance(name, Step):
             body, name = partial(run_step, self._replay, name, body), name.name
-        identity = CallIdentity(name, digest([name, place]), role=_ROLES[role])
+        inputs = {REQUEST_INPUT: request} if request else {}
+        identity = CallIdentity(name, digest([name, place]), role=_ROLES[role], inputs=inputs)
         is_tool = role == "tool"
         async with ctx._inbox.uninterrupted() if is_tool else nullcontext(), ctx._inbox.step(is_tool or bool(appends)):
             return await self._replay.step(

@@ -1200,7 +1200,7 @@ class TaskAssignment(_message.Message):
 
     @_builtins.property
     def accepted_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """See Task."""
+        """Task.pending_differences, if they were accepted for the version of the app that gets this attempt."""
 
     def __init__(
         self,

@@ -1124,6 +1124,8 @@ class Task(_message.Message):
     PAUSES_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
     ACCEPTED_DIFFERENCES_FIELD_NUMBER: _builtins.int
+    PENDING_DIFFERENCES_FIELD_NUMBER: _builtins.int
+    PENDING_APP_VERSION_FIELD_NUMBER: _builtins.int
     OUTAGE_UNIX_MS_FIELD_NUMBER: _builtins.int
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
@@ -1192,6 +1194,8 @@ class Task(_message.Message):
     """Attempts since then that it has lost through no known fault of its own."""
     pauses: _builtins.int
     """Attempts in a row that were paused; 0 once it has got further."""
+    pending_app_version: _builtins.str
+    """The version of the app for which they were accepted. Another version may have other requests."""
     outage_unix_ms: _builtins.int
     """Since when it waits for a provider; 0 once it has got further."""
     attempts_max: _builtins.int
@@ -1283,6 +1287,10 @@ class Task(_message.Message):
         """The ids of the differences despite which an operator has let it keep its recorded model replies."""
 
     @_builtins.property
+    def pending_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of them that no replay has applied yet. That replay records in the journal which requests they cover."""
+
+    @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """From the submission."""
 
@@ -1320,6 +1328,8 @@ class Task(_message.Message):
         pauses: _builtins.int = ...,
         difference: Global___ReplayDifference | None = ...,
         accepted_differences: _abc.Iterable[_builtins.str] | None = ...,
+        pending_differences: _abc.Iterable[_builtins.str] | None = ...,
+        pending_app_version: _builtins.str = ...,
         outage_unix_ms: _builtins.int = ...,
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
@@ -1367,7 +1377,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -401,7 +401,7 @@ class AsyncTasksClient(Namespace):
     async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
         """Let tasks that an edited model call has paused go on with their recorded replies, and return how many.
 
-        Each task accepts its present difference for the rest of its life. This is audited, and cannot be undone.
+        This covers the requests that the deployed code makes, and no later edit. It is audited, and cannot be undone.
 
         Args:
             ids: The ids of the tasks.

@@ -36,6 +36,7 @@ from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
 from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
+from worker_agent.runtime.replay.agent_calls import UNKNOWN_REQUEST
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.replay.matching import now_ms
 from worker_agent.runtime.replay.scopes import step_hint
@@ -156,7 +157,8 @@ class GraphRun:
             self.has_replayed_chunks = True
             yield _restore_types(self.load(Ref(*ref)))
 
-        step = self.adapter.step(f"langgraph run {self.id[:8]}", self.id, partial(self._produce, source), role="tool")
+        produce = partial(self._produce, source)
+        step = self.adapter.step(f"langgraph run {self.id[:8]}", self.id, produce, role="tool", request=UNKNOWN_REQUEST)
         producer = asyncio.create_task(step)
         producer.add_done_callback(lambda _: self._queue.put_nowait(None))
         try:

@@ -60,7 +60,9 @@ class _StepModel(Model):
             return vars(response) | {"output": list(map(_dump, response.output)), "usage": usage}
 
         await self._show_results(input)
-        fields = await self._step(self._name, self._place(input, *args, **kwargs), partial(self._send, call, input))
+        place = self._place(input, *args, **kwargs)
+        request = _request_digest(system_instructions, input, *args, **kwargs)
+        fields = await self._step(self._name, partial(self._send, call, input), place=place, request=request)
         response = ModelResponse(**fields | {"output": [], "usage": _USAGE.validate_python(fields["usage"])})
         # Like the client, do not validate: providers deviate from the schema.
         response.output = cast(Any, construct_type(value=fields["output"], type_=list[TResponseOutputItem]))
@@ -96,8 +98,10 @@ class _StepModel(Model):
 
         await self._show_results(input)
         place = self._place(input, *args, **kwargs)
+        request = _request_digest(system_instructions, input, *args, **kwargs)
         live_count = 0
-        step = asyncio.ensure_future(self._step(f"{self._name} stream", place, partial(self._send, call, input)))
+        send = partial(self._send, call, input)
+        step = asyncio.ensure_future(self._step(f"{self._name} stream", send, place=place, request=request))
         step.add_done_callback(lambda _: live.put_nowait(None))
         try:
             while event := await live.get():
@@ -126,7 +130,7 @@ class _StepModel(Model):
                     raise
                 items = corrected
 
-    async def _step(self, name: str, place: object, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def _step(self, name: str, call: Callable[[], Awaitable[Any]], *, place: object, request: str) -> Any:
         """Run a model's step. It also records what hooks have done to the context, which may differ in a replay."""
         current = self._run
         changes: list[snapshot.Change] = []
@@ -143,7 +147,9 @@ class _StepModel(Model):
             has_run = True
             return [await call(), changes]
 
-        result, recorded_changes = await steps.run_step(current.ctx, name, body, place=place, role="model")
+        result, recorded_changes = await steps.run_step(
+            current.ctx, name, body, place=place, role="model", request=request
+        )
         if not has_run:
             made_again = json.loads(json.dumps(changes))  # As recorded, with lists for tuples.
             for change in recorded_changes:
@@ -178,6 +184,14 @@ class _StepModel(Model):
             if isinstance(tool, _LOCAL_TOOLS) or (isinstance(tool, agents.ShellTool) and tool.executor):
                 raise PermanentError(f"a replay would repeat the calls of a {type(tool).__name__}; use a function tool")
         return [self._run.token, None if self._is_main else digest(to_jsonable_python(input, fallback=str))]
+
+
+def _request_digest(
+    instructions: str | None, input: Any, model_settings: object, tools: Any, *_: Any, **__: Any
+) -> str:
+    """Return a digest of what a model request says: its instructions, items and tools."""
+    functions = [(each.name, each.description) for each in tools if isinstance(each, agents.FunctionTool)]
+    return digest([instructions, to_jsonable_python(input, fallback=str), functions])
 
 
 def _valid_call(item: dict[str, Any]) -> dict[str, Any]:

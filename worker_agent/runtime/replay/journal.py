@@ -9,7 +9,15 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 
-from worker_agent.runtime.replay.records import CallRecord, compact_json, enclosing_steps, from_entry, to_entry
+from worker_agent.runtime.replay.records import (
+    AcceptedRequest,
+    CallRecord,
+    RecordedRequest,
+    compact_json,
+    enclosing_steps,
+    from_entry,
+    to_entry,
+)
 from worker_agent.runtime.replay.retries import Revision, forget_failures
 from worker_agent.runtime.requests import JournalEntry
 
@@ -104,6 +112,7 @@ class Journal:
         dropped: Sequence[int] = (),
         released: Sequence[int] = (),
         confirmed: Sequence[int] = (),
+        accepted: Sequence[AcceptedRequest] = (),
         stale_key: str = "",
     ) -> CallRecord:
         """Add a `Revision` for later attempts, and return its entry.
@@ -111,7 +120,7 @@ class Journal:
         With `stale_key`, it also drops that key's reads since the last commit point, and releases the model calls that
         follow them.
         """
-        value = compact_json(Revision(list(dropped), list(released), list(confirmed)))
+        value = compact_json(Revision(list(dropped), list(released), list(confirmed), list(accepted)))
         record = CallRecord("revision", path="", name=stale_key, role="bookkeeping", value=value)
         self.add(record)
         return record
@@ -151,6 +160,8 @@ def _apply_revision(entry: CallRecord, records: dict[int, CallRecord], since_com
             if record.kind == "read" and record.name == stale_key:
                 revision.dropped.append(record.number)
                 has_read_key = True
+            elif has_read_key:
+                record.stale_key = stale_key
             # Its request may contain the old value, and the replay then makes another call in its place.
             if record.role == "model" and has_read_key:
                 revision.released.append(record.number)
@@ -161,3 +172,8 @@ def _apply_revision(entry: CallRecord, records: dict[int, CallRecord], since_com
         records[number].is_released = True
     for number in records.keys() & revision.confirmed:
         records[number].is_released = False
+        records[number].stale_key = ""
+    for number, path, request in revision.accepted:
+        if number in records:
+            accepted = AcceptedRequest(number, path, RecordedRequest(*request))
+            records[number].accepted = [*records[number].accepted, accepted]

@@ -13,6 +13,10 @@ entry that has other inputs. The invariant: the handler never acts on the reply 
    Concurrent ones may also begin in another order, so until a commit point follows, only their own entries answer them.
 5. A call with another conversation pauses the task like any changed step. An operator may accept that difference, or
    a doubt of rule 4. The reply of the call that had the same position then stands.
+6. An acceptance lasts for one replay, which records each changed request with the entry that has answered it. From then
+   on that request counts as the entry's own in rules 1 and 2, and any other change is judged anew.
+7. `AppTester` replays a finished handler with `Invocation.is_same_code`. No edit explains a difference there, so other
+   options pause the task. With other system messages the reply always stands, because that check calls no model.
 
 A reply that stands for the wrong call does no harm before rule 4 finds out, because a replay has no effects.
 """
@@ -21,6 +25,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import replace
+from enum import Enum, auto
 from typing import NamedTuple
 
 from coordinator.features.tasks.differences import Difference, difference_id
@@ -28,13 +33,47 @@ from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.differences import ADVICE
 from worker_agent.runtime.replay.identity import CallIdentity, ModelRequest, differing_inputs
 from worker_agent.runtime.replay.journal import Journal
-from worker_agent.runtime.replay.records import CallRecord, RecordedRequest, parent_path
+from worker_agent.runtime.replay.records import AcceptedRequest, CallRecord, RecordedRequest, parent_path
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.requests import Invocation
 
 STREAM_INPUT = "stream"
 """The name in `CallIdentity.inputs` of whether the reply is shown."""
 _ADVICE_FOR_EDIT = f"if the recorded reply still fits, run `clusterctl tasks keep-replies`; otherwise {ADVICE}"
+_ADVICE_FOR_DOUBT = (
+    "if they hold the time or a random value, take it from ctx.now() or ctx.uuid(), or every replay pauses; "
+    "if the calls are still in the same order, run `clusterctl tasks keep-replies`; "
+    "otherwise roll back, or use ctx.patched"
+)
+
+
+class Outcome(Enum):
+    """What becomes of a call."""
+
+    IDENTICAL = auto()
+    """The entry at its own path answers it."""
+    REUSED = auto()
+    """The entry of another request answers it, so the call must take that entry's path."""
+    OUTDATED = auto()
+    """Its entry must be dropped, so that the model is asked again."""
+    NEW = auto()
+    """No entry is known to be its own. Like any new step, it waits for the end of the replay."""
+    DIFFERENT = auto()
+    """It waits too, and pauses the task unless another branch matches the entry. `ModelCalls.explain` says why."""
+
+
+class Match(NamedTuple):
+    """The outcome for a call, and the entry that it is about. Only `NEW` has none."""
+
+    outcome: Outcome
+    entry: CallRecord | None = None
+
+
+class _Known(NamedTuple):
+    """An entry, with its own request or one that an operator has accepted for it."""
+
+    entry: CallRecord
+    request: RecordedRequest
 
 
 class _Edited(NamedTuple):
@@ -50,16 +89,18 @@ class ModelCalls:
     def __init__(self, journal: Journal, invocation: Invocation) -> None:
         self._journal = journal
         self._invocation = invocation
-        self._by_conversation: dict[tuple[str, str, int], CallRecord] = {}
+        self._by_conversation: dict[tuple[str, str, int], _Known] = {}
         """The entries of earlier attempts, by the path of their scope, their conversation and their occurrence."""
         self._by_position: dict[tuple[str, int], CallRecord] = {}
         """The same entries, by the path of their scope and their position."""
+        self._by_accepted_path: dict[str, CallRecord] = {}
+        """The same entries, by the paths of the requests that an operator has accepted for them."""
         self._last_action = 0
         """The number of the last recorded step, child or wait."""
         self._returned_before_action = 0
         """The number of the last entry that had been returned to the handler when one of those began."""
         self._taken_paths: set[str] = set()
-        """The paths of the entries that have answered a changed request."""
+        """The paths of the entries that have answered a changed request, and of their accepted requests."""
         self._edited: defaultdict[tuple[str, str], list[_Edited]] = defaultdict(list)
         """By the path of their scope and their conversation."""
         self._differences: dict[CallRecord, Difference] = {}
@@ -71,34 +112,21 @@ class ModelCalls:
             if record.role in ("effect", "model"):
                 self._last_action = max(self._last_action, record.number)
                 self._returned_before_action = max(self._returned_before_action, record.began_after)
-            request = record.request
-            if request and not record.is_released:
-                scope_path = parent_path(record.path)
-                self._by_conversation[scope_path, request.conversation, request.occurrence] = record
-                self._by_position[scope_path, request.position] = record
+            if record.request and not record.is_released:
+                self._index(record, record.request)
 
-    def match(
-        self, call: CallRecord, scope: CallScope, identity: CallIdentity, *, may_be_new: bool
-    ) -> CallRecord | None:
-        """Give a call that begins now the path of the entry that answers it, if there is one.
+    def _index(self, record: CallRecord, own_request: RecordedRequest) -> None:
+        scope_path = parent_path(record.path)
+        self._by_position[scope_path, own_request.position] = record
+        for request in own_request, *(each.request for each in record.accepted):
+            self._by_conversation[scope_path, request.conversation, request.occurrence] = _Known(record, request)
+        for accepted in record.accepted:
+            self._by_accepted_path[accepted.path] = record
 
-        Args:
-            call: The call.
-            scope: Where it is made.
-            identity: Its identity, with a `request`.
-            may_be_new: Whether even unchanged code could make it for the first time here, because it is in a branch
-                that the last attempt may not have finished.
-
-        Returns:
-            The call's entry if that is outdated. The caller must drop it, so that the model is asked again.
-
-        Raises:
-            NonDeterministic: The call cannot be told from another one.
-        """
-        request = identity.request
-        assert request
+    def count(self, scope: CallScope, request: ModelRequest) -> RecordedRequest:
+        """Count a call that begins now, and return what its entry keeps of the request."""
         occurrence = scope.count(request.conversation)
-        call.request = RecordedRequest(
+        return RecordedRequest(
             position=scope.count("model calls"),
             conversation=request.conversation,
             occurrence=occurrence,
@@ -107,24 +135,44 @@ class ModelCalls:
             has_twin=occurrence > 1,
         )
 
+    def match(self, call: CallRecord, scope: CallScope, identity: CallIdentity, *, may_be_new: bool) -> Match:
+        """Decide which entry answers a call that begins now.
+
+        Args:
+            call: The call, with the `request` from `count`. It is not changed.
+            scope: Where it is made.
+            identity: Its identity, with a `request`.
+            may_be_new: Whether even unchanged code could make it for the first time here, because it is in a branch
+                that the last attempt may not have finished.
+
+        Raises:
+            NonDeterministic: The call cannot be told from another one.
+        """
+        assert identity.request
+        assert call.request
         identical = self._journal.unmatched.get(call.path)
         if identical:
             if identical.is_released:
                 self._journal.revise(confirmed=[identical.number])
-            return None
+            return Match(Outcome.IDENTICAL, identical)
         if call.path in self._taken_paths:
             summary = "a model call has the request of another one, as if calls were inserted or swapped"
             raise NonDeterministic(Difference(summary=summary, advice=ADVICE, step=call.name))
 
-        same_conversation = self._by_conversation.get((scope.path, request.conversation, occurrence))
-        if same_conversation and self._is_available(same_conversation):
-            if may_be_new and self._may_belong_to_twin(same_conversation):
-                return None
-            return self._match_edited(call, scope, request, same_conversation)
+        accepted = self._by_accepted_path.get(call.path)
+        if accepted and self._is_available(accepted):
+            return self._reuse(call, accepted)
+
+        known = self._by_conversation.get((scope.path, call.request.conversation, call.request.occurrence))
+        if known and self._is_available(known.entry):
+            if may_be_new and self._may_belong_to_twin(known):
+                return Match(Outcome.DIFFERENT, known.entry)
+            return self._match_edited(call, scope, identity.request, known)
+
         same_position = self._by_position.get((scope.path, call.request.position))
         if same_position and self._is_available(same_position):
-            self._match_if_accepted(call, identity, same_position)
-        return None
+            return self._match_by_position(call, identity, same_position)
+        return Match(Outcome.NEW)
 
     def note_twins(self, call: CallRecord, scope: CallScope) -> None:
         """Complete the entry of a call that is about to end."""
@@ -136,32 +184,27 @@ class ModelCalls:
         difference = self._differences.get(missing)
         return replace(difference, location=location) if difference else None
 
-    def _may_belong_to_twin(self, recorded: CallRecord) -> bool:
+    def _may_belong_to_twin(self, known: _Known) -> bool:
         """Return whether to leave an entry for another branch. The task is paused only if none matches it."""
-        assert recorded.request
-        if not recorded.request.has_twin:
+        if not known.request.has_twin:
             return False
         summary = "one of several concurrent model calls with the same messages has changed"
-        difference = Difference(summary=summary, advice=_ADVICE_FOR_EDIT, step=recorded.name, can_keep_reply=True)
-        self._differences[recorded] = difference
+        difference = Difference(summary=summary, advice=_ADVICE_FOR_DOUBT, step=known.entry.name, can_keep_reply=True)
+        self._differences[known.entry] = difference
         return not self._is_accepted(difference)
 
-    def _match_edited(
-        self, call: CallRecord, scope: CallScope, request: ModelRequest, recorded: CallRecord
-    ) -> CallRecord | None:
-        """Apply rules 2 and 4. Return the entry if it is outdated."""
-        assert recorded.request
+    def _match_edited(self, call: CallRecord, scope: CallScope, request: ModelRequest, known: _Known) -> Match:
+        """Apply rules 2, 4 and 7."""
         is_same_code = self._invocation.is_same_code
-        if is_same_code and recorded.request.options != request.options:
-            self._differences[recorded] = _difference_in(("options",), step=call.name, can_keep_reply=False)
-            return None
-        reply_stands = request.is_shown or self._was_acted_on(recorded) or is_same_code
-        if recorded.request.system != request.system:
+        if is_same_code and known.request.options != request.options:
+            self._differences[known.entry] = _difference_in(("options",), step=call.name, can_keep_reply=False)
+            return Match(Outcome.DIFFERENT, known.entry)
+        reply_stands = request.is_shown or self._was_acted_on(known.entry) or is_same_code
+        if known.request.system != request.system:
             self._refuse_possible_swap(call, scope, _Edited(request, reply_stands))
         if not reply_stands:
-            return recorded
-        self._take(call, recorded)
-        return None
+            return Match(Outcome.OUTDATED, known.entry)
+        return self._reuse(call, known.entry)
 
     def _refuse_possible_swap(self, call: CallRecord, scope: CallScope, edited: _Edited) -> None:
         others = self._edited[scope.path, edited.request.conversation]
@@ -173,23 +216,23 @@ class ModelCalls:
         if not may_be_swapped:
             return
         summary = "two model calls differ only in their system messages, and both have changed, so they may be swapped"
-        difference = Difference(summary=summary, advice=_ADVICE_FOR_EDIT, step=call.name, can_keep_reply=True)
+        difference = Difference(summary=summary, advice=_ADVICE_FOR_DOUBT, step=call.name, can_keep_reply=True)
         if not self._is_accepted(difference):
             raise NonDeterministic(difference)
 
-    def _match_if_accepted(self, call: CallRecord, identity: CallIdentity, recorded: CallRecord) -> None:
-        """Apply rule 5. The task is not paused yet, because another branch may still match the entry."""
+    def _match_by_position(self, call: CallRecord, identity: CallIdentity, recorded: CallRecord) -> Match:
+        """Apply rule 5."""
         assert call.request
         assert recorded.request
         if recorded.request.conversation == call.request.conversation:
-            return  # Only its occurrence differs, so there is no edit to name.
+            return Match(Outcome.NEW)  # Only its occurrence differs, so there is no edit to name.
         parts = differing_inputs(recorded.inputs or {}, identity) or ("the order of messages",)
         # A private call in the position of a shown one, or the reverse, is another call and no edit.
         difference = _difference_in(parts, step=call.name, can_keep_reply=STREAM_INPUT not in parts)
         if self._is_accepted(difference):
-            self._take(call, recorded)
-        else:
-            self._differences[recorded] = difference
+            return self._reuse(call, recorded)
+        self._differences[recorded] = difference
+        return Match(Outcome.DIFFERENT, recorded)
 
     def _was_acted_on(self, record: CallRecord) -> bool:
         if record.is_ordered:
@@ -203,9 +246,15 @@ class ModelCalls:
     def _is_accepted(self, difference: Difference) -> bool:
         return difference_id(self._invocation.name, difference.summary) in self._invocation.accepted_differences
 
-    def _take(self, call: CallRecord, recorded: CallRecord) -> None:
-        call.path = recorded.path
-        self._taken_paths.add(recorded.path)
+    def _reuse(self, call: CallRecord, recorded: CallRecord) -> Match:
+        """Let an entry answer a changed request, and apply rule 6."""
+        assert call.request
+        accepted_paths = [each.path for each in recorded.accepted]
+        self._taken_paths.update([recorded.path, *accepted_paths])
+        # Also if this call needed no acceptance: rule 4 doubts only the second of two edited calls.
+        if self._invocation.accepted_differences and call.path not in accepted_paths:
+            self._journal.revise(accepted=[AcceptedRequest(recorded.number, call.path, call.request)])
+        return Match(Outcome.REUSED, recorded)
 
 
 def _difference_in(parts: tuple[str, ...], *, step: str, can_keep_reply: bool) -> Difference:

@@ -67,6 +67,16 @@ class RecordedRequest(NamedTuple):
     """Whether another call with the same conversation had begun when this one ended."""
 
 
+class AcceptedRequest(NamedTuple):
+    """A changed request of `ctx.llm` that an operator has let an earlier entry answer."""
+
+    number: int
+    """That of the entry."""
+    path: str
+    """The path that an entry of this request would have."""
+    request: RecordedRequest
+
+
 @dataclass(eq=False, slots=True)
 class CallRecord:
     """A call and, once it has ended, its outcome."""
@@ -98,6 +108,10 @@ class CallRecord:
     """For a call of `ctx.llm`."""
     is_released: bool = False
     """Whether a revision has put it in doubt, and no identical call has confirmed it since. Only revisions store it."""
+    stale_key: str = ""
+    """A state key that was read before it ended, and that another writer has changed since. Likewise."""
+    accepted: Sequence[AcceptedRequest] = ()
+    """The other requests that it answers. Likewise."""
 
     # The rest is written together with the entry but is not part of it, so a loaded record does not have it.
     logs: Logs = field(default_factory=dict)

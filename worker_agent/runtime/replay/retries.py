@@ -10,7 +10,14 @@ import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from worker_agent.runtime.replay.records import HANDLER_PATH, CallRecord, depth, enclosing_steps, parent_path
+from worker_agent.runtime.replay.records import (
+    HANDLER_PATH,
+    AcceptedRequest,
+    CallRecord,
+    depth,
+    enclosing_steps,
+    parent_path,
+)
 
 
 class Revision(NamedTuple):
@@ -21,6 +28,7 @@ class Revision(NamedTuple):
     """A replay may still use these, but does not have to match them."""
     confirmed: Sequence[int] = ()
     """Released model calls that a replay has made again with an identical request, so their replies still hold."""
+    accepted: Sequence[AcceptedRequest] = ()
 
 
 def forget_failures(records: Collection[CallRecord]) -> Revision | None:

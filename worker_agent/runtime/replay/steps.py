@@ -18,8 +18,9 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from coordinator.features.tasks.differences import Difference
-from worker_agent.errors import NonDeterministic, Throttled
+from worker_agent.errors import NonDeterministic, StaleRead, Throttled
 from worker_agent.runtime.invoke import current_caller
+from worker_agent.runtime.replay.agent_calls import REQUEST_INPUT, must_ask_again
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.emitter import Emitter
 from worker_agent.runtime.replay.failures import mark_restart
@@ -28,7 +29,7 @@ from worker_agent.runtime.replay.files import StepFiles
 from worker_agent.runtime.replay.identity import CallIdentity, without_paths
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms
-from worker_agent.runtime.replay.model_calls import ModelCalls
+from worker_agent.runtime.replay.model_calls import ModelCalls, Outcome
 from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.pending import Pending
@@ -121,6 +122,8 @@ class Steps:
         if identity.request and call.is_ordered:
             self._match_model_call(call, outer, identity)
             path = call.path
+        if REQUEST_INPUT in identity.inputs:
+            self._check_agent_call(path, identity.inputs[REQUEST_INPUT])
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:
@@ -153,13 +156,35 @@ class Steps:
         return value
 
     def _match_model_call(self, call: CallRecord, scope: CallScope, identity: CallIdentity) -> None:
+        assert identity.request
+        call.request = self._model_calls.count(scope, identity.request)
         may_be_new = current_caller() is not scope.owner and not self._commits.is_behind
         try:
-            outdated = self._model_calls.match(call, scope, identity, may_be_new=may_be_new)
+            outcome, entry = self._model_calls.match(call, scope, identity, may_be_new=may_be_new)
         except NonDeterministic as error:
             self._fatal.fail(error)
-        if outdated:
-            self.reopen(outdated)
+        # With the other outcomes, the call goes on like any step.
+        if entry and outcome is Outcome.REUSED:
+            call.path = entry.path
+        elif entry and outcome is Outcome.OUTDATED:
+            self.reopen(entry)
+
+    def _check_agent_call(self, path: str, request: str) -> None:
+        """After a conflict, confirm or drop the entry of an adapter's model call; see agent_calls.py."""
+        recorded = self._journal.unmatched.get(path)
+        if not recorded or not recorded.stale_key:
+            return
+        try:
+            is_outdated = must_ask_again(recorded, request, self._journal)
+        except StaleRead as error:
+            self._fatal.fail(error)
+        if is_outdated:
+            # Unlike in `reopen`, later entries must still be matched. A commit point relies on its wait's entry.
+            self._journal.revise(dropped=[recorded.number])
+            del self._journal.unmatched[path]
+            self._order.release([recorded])
+        else:
+            self._journal.revise(confirmed=[recorded.number])
 
     def _refuse_second_caller(self, scope: CallScope, identity: CallIdentity, caller: object) -> None:
         """Fail the task if two branches make equal opaque calls. Only their order tells them apart, and it may vary."""

@@ -27,6 +27,7 @@ from coordinator.features.tasks.model import (
 )
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import WAIT_S_MAX, is_awaited
+from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -117,6 +118,25 @@ def note_progress(task: Task) -> None:
     task.losses = 0
     task.pauses = 0
     task.outage_unix_ms = 0
+    if task.pending_differences:
+        _end_acceptance(task)
+
+
+def accept_difference(task: Task) -> None:
+    """Let the next replay by the code that has paused a task keep its model replies despite the present difference."""
+    paused_version = ended_attempts(task)[-1].app_version
+    if task.pending_app_version != paused_version:
+        _end_acceptance(task)
+    task.pending_app_version = paused_version
+    for ids in task.pending_differences, task.accepted_differences:
+        if task.difference.id not in ids:
+            ids.append(task.difference.id)
+
+
+def _end_acceptance(task: Task) -> None:
+    """Keep an acceptance from covering later edits. A replay that has used it has recorded the accepted requests."""
+    task.ClearField("pending_differences")
+    task.ClearField("pending_app_version")
 
 
 def end_attempt(
@@ -165,13 +185,15 @@ def end_attempt(
         _wait_out_outage(row, now_ms, asked_s=max(0, result.retry_after_s), settings=settings, rng=rng)
     elif task.pauses:
         delay_s = backoff_s(task.pauses, PAUSE_DELAY_S_MIN, PAUSE_DELAY_S_MAX) * rng.uniform(0.8, 1)
-        if task.difference.id in task.accepted_differences:  # An operator has accepted it while this attempt ran.
+        is_accepted = task.difference.id in task.pending_differences and attempt.app_version == task.pending_app_version
+        if is_accepted:  # An operator has accepted it while this attempt ran.
             delay_s = PAUSE_DELAY_S_MIN
         _suspend(task, task_pb2.WakeCondition(until_unix_ms=now_ms + round(1000 * delay_s)), now_ms)
     elif result.retry_after_s > WAIT_S_MAX:
         finish(row, FAILED, now_ms, error=f"it asked for a delay of {result.retry_after_s:g} s; use at most 366 days")
     elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:
         task.losses = 0  # It has replayed its whole journal without killing a machine.
+        _end_acceptance(task)
         _suspend(task, result.wait, now_ms)
     else:
         delay_s = max(0, result.retry_after_s)

@@ -70,7 +70,6 @@ class StoredTask:
             patience_s=patience_s,
             thread=task.thread,
             thread_position=task.thread_position,
-            accepted_differences=tuple(task.accepted_differences),
         )
 
     async def load(self, last_attempt: int | None = None) -> None:

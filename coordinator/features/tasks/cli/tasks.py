@@ -282,7 +282,7 @@ def keep_replies(session: Session, ids: tuple[str, ...], difference: str) -> int
     """Let tasks that an edited prompt has paused go on.
 
     The model calls that differ get their recorded replies. Use it if those still mean the same to the new code. It is
-    audited, and cannot be undone. `tasks show` and `tasks list` name a paused task's difference.
+    audited, cannot be undone, and covers no later edit. `tasks show` and `tasks list` name a paused task's difference.
 
     \b
     Examples:

@@ -50,6 +50,18 @@ async def summarize(ctx: Context, texts: list[str]) -> list[str]:
     return [reply.text for reply in replies]
 
 @app.task
+async def review(ctx: Context) -> dict[str, str]:
+    replies = {}
+    for question in "Prise it", "Critisize it":
+        replies[question] = (await ctx.llm.chat([{"role": "system", "content": "Be fair."}, user(question)])).text
+    for day in "monday", "tuesday", "wednesday":
+        await ctx.wait_for(day)
+    return replies
+
+def user(text: str) -> dict:
+    return {"role": "user", "content": text}
+
+@app.task
 async def ship(ctx: Context) -> None:
     await ctx.step("pack", str, 1)
     await ctx.wait_for("first")
@@ -156,3 +168,29 @@ def test_an_operator_lets_paused_tasks_keep_their_replies(cluster: LocalCluster,
     assert len(model.requests) == 2 * len(tasks)
     # If its retry was running on the dead worker, it does not count as paused until the next one has ended.
     wait_until(lambda: shipping.get().is_paused, "the task with the renamed step is still paused")
+
+
+def test_an_acceptance_covers_only_the_requests_that_were_accepted(cluster: LocalCluster, model: StandInModel) -> None:
+    """A corrected typo stays accepted through an unrelated deployment. A later swap pauses the task."""
+    client = cluster.client()
+    deploy(cluster, APP)
+    model.requests.clear()
+    task = client.tasks.submit("review", user="flo")
+    wait_for_signal(task, "monday")
+
+    corrected = APP.replace('"Prise it", "Critisize it"', '"Praise it", "Criticize it"')
+    deploy(cluster, corrected)
+    task.signal("monday")
+    wait_until(lambda: task.get().is_paused, "the correction pauses it")
+    client.tasks.keep_replies([task.id])
+    wait_for_signal(task, "tuesday")
+
+    deploy(cluster, corrected.replace('"Praise it", "Criticize it"', '"Criticize it", "Praise it"'))
+    task.signal("tuesday")
+    wait_until(lambda: task.get().is_paused or "wednesday" in task.get().wait.signals, "it has been replayed")
+    assert task.get().is_paused
+
+    deploy(cluster, corrected.replace("Be fair.", "Be just."))
+    task.signal("wednesday")
+    assert task.result(WAIT_S) == {"Praise it": "Prise it", "Criticize it": "Critisize it"}
+    assert len(model.requests) == 2

@@ -55,7 +55,8 @@ def _add_history(sent: TaskAssignment, attempt: OwnerAttempt) -> None:
     sent.isolate = task.isolate
     sent.restarts = task.restarts
     sent.pauses = task.pauses
-    sent.accepted_differences.extend(task.accepted_differences)
+    if task.pending_app_version == task.attempts[-1].app_version:
+        sent.accepted_differences.extend(task.pending_differences)
     sent.steps = row.steps
     sent.outputs = task.outputs
     sent.notice.CopyFrom(attempt.full_notice())

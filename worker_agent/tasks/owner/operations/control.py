@@ -147,7 +147,7 @@ class Control:
         self._placement.place(home, row)
 
     def keep_replies(self, home: Home, row: TaskRow) -> None:
-        """Let a task that a changed model call has paused go on with the recorded reply, now and in later replays.
+        """Let a task that a changed model call has paused go on with the recorded replies to its present requests.
 
         Raises:
             Refused: The task is not paused, or not in a way that a recorded reply can resolve.
@@ -168,8 +168,7 @@ class Control:
                 f"{differences.describe(task.difference)}; roll back, use ctx.patched, or cancel the task",
             )
 
-        if task.difference.id not in task.accepted_differences:
-            task.accepted_differences.append(task.difference.id)
+        lifecycle.accept_difference(task)
         attempt = self._table.attempt_of(task.id)
         if attempt:
             self._table.save(home, row)

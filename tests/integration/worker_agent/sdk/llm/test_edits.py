@@ -189,6 +189,22 @@ async def test_one_of_two_calls_or_both_of_two_equal_ones_may_be_edited() -> Non
     assert await edit_during_wait(ask("poll", "poll"), ask("poll well", "poll well")) == ["poll", "poll"]
 
 
+async def test_two_calls_that_differ_only_in_system_prompts_with_the_time_are_told_to_use_ctx_now() -> None:
+    """They look like an edited swap. With that advice they continue."""
+
+    async def with_the_clock(ctx: Context) -> Any:
+        return await ask(f"classify {next(TICKS)}", f"answer {next(TICKS)}")(ctx)
+
+    async def with_ctx_now(ctx: Context) -> Any:
+        now = await ctx.now()
+        return await ask(f"classify {now}", f"answer {now}")(ctx)
+
+    with pytest.raises(TaskFailed, match=r"may be swapped.*; if they hold the time.*ctx\.now\(\)"):
+        await edit_during_wait(with_the_clock, with_the_clock)
+    replies = await edit_during_wait(with_ctx_now, with_ctx_now)
+    assert [reply.split()[0] for reply in replies] == ["classify", "answer"]
+
+
 async def test_concurrent_calls_keep_their_own_replies() -> None:
     """They may even be reordered, if they are not edited."""
 

@@ -248,7 +248,7 @@ EDITED_PROMPT = {"summary": "a model call differs", "can_keep_reply": True}
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-def test_a_task_that_may_keep_its_replies_is_tried_at_once_and_always_told_so(fleet: Fleet, is_running: bool) -> None:
+def test_a_task_that_may_keep_its_replies_is_tried_at_once_and_told_so_once(fleet: Fleet, is_running: bool) -> None:
     """It has been paused so often that its next retry is minutes away. One that is being retried makes way."""
     fleet.attach()
     task = fleet.submit("chat", user="ann")
@@ -264,12 +264,28 @@ def test_a_task_that_may_keep_its_replies_is_tried_at_once_and_always_told_so(fl
         fleet.finish("PAUSED", difference=EDITED_PROMPT)
         assert until_assigned(fleet) == 1
 
-    for _ in range(2):
-        assert fleet.assigned[0].assignment.accepted_differences == [difference_id]
+    for accepted in [difference_id], []:  # The first replay records what it has covered.
+        assert fleet.assigned[0].assignment.accepted_differences == accepted
         fleet.assigned[0].suspend(60)
         fleet.failover()
         fleet.on_task(Owner.keep_replies, task)  # A caller may repeat its request.
         assert until_assigned(fleet) >= 59
+
+
+def test_an_acceptance_does_not_reach_code_that_was_deployed_after_it(fleet: Fleet) -> None:
+    """The operator has not seen that code's requests, and has to accept again."""
+    fleet.attach(app_version="monday")
+    task = fleet.submit("chat", user="ann")
+    fleet.finish("PAUSED", difference=EDITED_PROMPT)
+    fleet.attach(slots=0, app_version="monday")
+    fleet.on_task(Owner.keep_replies, task)
+    fleet.attach(app_version="tuesday")
+    until_assigned(fleet)
+    assert not fleet.assigned[0].assignment.accepted_differences
+
+    fleet.finish("PAUSED", difference=EDITED_PROMPT)
+    fleet.on_task(Owner.keep_replies, task)
+    assert fleet.assigned[0].assignment.accepted_differences == [fleet.task(task).difference.id]
 
 
 def test_only_a_pause_at_a_model_call_can_be_ended_with_its_reply(fleet: Fleet) -> None:
