@@ -48,7 +48,8 @@ def rehearse_reload(session: Session, workers: Sequence[records.WorkerApp], *, m
         if is_refused:
             raise DefiniteError(
                 "no worker was reloaded, because tasks could not continue; put a changed call behind ctx.patched and "
-                "keep a task's old name, or deploy anyway with `clusterctl reload --force`"
+                "keep a task's old name, or deploy anyway with `clusterctl reload --force`; if tasks have begun on "
+                "two versions, see tools/docs/deploy/rehearsal.md#after-a-forced-change"
             )
 
 

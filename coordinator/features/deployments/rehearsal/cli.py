@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import click
 
@@ -22,6 +23,11 @@ EXIT_WOULD_PAUSE = 5
 @click.command(cls=Command)
 @click.argument("app", metavar="MODULE:APP")
 @click.option(
+    "--env-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="File of NAME=value lines for the app, such as the workers' worker.env. They override the environment.",
+)
+@click.option(
     "--tasks",
     "count",
     type=click.IntRange(min=1),
@@ -31,7 +37,7 @@ EXIT_WOULD_PAUSE = 5
 )
 @click.option("--skip-hooks", "skips_hooks", is_flag=True, help="Do not run the app's startup hooks.")
 @pass_session
-def rehearse(session: Session, app: str, count: int, skips_hooks: bool) -> None:
+def rehearse(session: Session, app: str, env_file: Path | None, count: int, skips_hooks: bool) -> None:
     """Check whether the code in this directory could continue the cluster's unfinished tasks.
 
     It imports the app, runs its startup hooks, and replays the journals of a sample of the tasks. No step or model call
@@ -43,9 +49,15 @@ def rehearse(session: Session, app: str, count: int, skips_hooks: bool) -> None:
     \b
     Examples:
       clusterctl rehearse my_agent:app
+      clusterctl rehearse my_agent:app --env-file worker.env
       clusterctl rehearse my_agent:app --tasks 1000 -o json
     """
-    code = AppCode(app=app, directory=os.getcwd(), interpreter=sys.executable)
+    code = AppCode(
+        app=app,
+        directory=os.getcwd(),
+        interpreter=sys.executable,
+        env_file=str(env_file.absolute()) if env_file else "",
+    )
     chosen = rehearsal.take_sample(session, count)
     hash_seed = _find_hash_seed(session)
     if hash_seed is None and chosen.tasks:

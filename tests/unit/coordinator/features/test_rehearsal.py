@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.task_pb2 import AttemptInfo, JournalEntry, TaskInfo
 from coordinator.features.deployments.rehearsal import sample
 from coordinator.features.deployments.rehearsal.job import Verdict
-from coordinator.features.deployments.rehearsal.report import Report, add_verdicts, report_text
+from coordinator.features.deployments.rehearsal.report import Group, Report, add_verdicts, report_text
 from coordinator.features.tasks.differences import Difference
 
 DIFFERENCE = Difference(summary="step 'pay' differs from the recorded call in: amount", location="shop.py:9")
@@ -31,6 +31,14 @@ def test_a_rare_path_is_replayed_even_beside_a_handler_whose_step_names_all_diff
     tasks = [task(number, name="order" if number < 100 else "mail") for number in steps]
     journals = {str(number): [JournalEntry(kind="step", name=name)] for number, name in steps.items()}
     assert [each.id for each in sample.choose_to_replay(tasks, journals, 4)] == ["0", "100", "50", "101"]
+
+
+@pytest.mark.parametrize("is_model_call", [False, True])
+def test_only_an_edited_model_call_is_told_to_keep_its_replies(is_model_call: bool) -> None:
+    difference = Difference(summary="a call differs", can_keep_reply=is_model_call)
+    group = Group(name="chat", example="1", difference=difference, difference_id="3fa19c04")
+    text = report_text(Report(under_way=1, tried=1, would_pause=[group]))
+    assert ("clusterctl tasks keep-replies --difference 3fa19c04" in text) == is_model_call
 
 
 @pytest.mark.parametrize(

@@ -401,6 +401,55 @@ def test_a_reload_stops_if_its_rehearsal_fails(site: Site, source: str, reason: 
 
 
 @pytest.mark.full
+def test_the_tasks_of_two_versions_are_saved_in_turn(site: Site) -> None:
+    """As the guide says, to which the refusal points."""
+    wait = '    await ctx.wait_for("approval")'
+    forced = SOURCE.replace(wait, f'    await ctx.step("check", word)\n{wait}')
+    patched = SOURCE.replace(wait, f'    if await ctx.patched("check"):\n        await ctx.step("check", word)\n{wait}')
+
+    def start_order() -> TaskHandle[object]:
+        task = site.client.tasks.submit("order")
+        wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+        return task
+
+    def force(source: str) -> None:
+        site.deploy(source, "--force", "--grace", "0")
+        site.wait_for_old_processes_to_end()
+
+    def wake_into_pause(task: TaskHandle[object]) -> None:
+        task.signal("approval")
+        wait_until(lambda: task.get().is_paused, "the task is paused")
+
+    older = start_order()
+    force(forced)
+    wake_into_pause(older)
+    newer = start_order()
+    site.write(patched)
+    status, said = site.reload()
+    assert (status, "rehearsal.md#after-a-forced-change" in said) == (1, True), said
+
+    force(patched)
+    assert older.result(WAIT_S) == "one"
+    wake_into_pause(newer)
+    latest = start_order()
+    site.deploy(forced, "--grace", "0")
+    latest.signal("approval")
+    assert newer.result(WAIT_S) == latest.result(WAIT_S) == "one"
+
+
+@pytest.mark.full
+def test_a_rehearsal_by_itself_reads_an_environment_file(site: Site) -> None:
+    """The app imports only with the file's PYTHONPATH, and the file's other variable changes a step."""
+    task = site.client.tasks.submit("order")
+    wait_until(lambda: "approval" in task.get().waiting_reason, "the task waits")
+    site.write(variables=f"PYTHONPATH={site.libraries}\nFIRST_STEP=charge")
+    command = ["rehearse", "shop:app", "--env-file", str(site.env_file)]
+    done = run_clusterctl("--config", site.cluster.config_path, *command, directory=site.current, merges_output=True)
+    task.cancel()
+    assert f"would pause: 1 of task order, such as {task.id}" in done.stdout
+
+
+@pytest.mark.full
 def test_a_reload_runs_nothing_for_a_worker_that_is_not_local(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     """That all of its paths exist here does not make it local."""
     task = site.client.tasks.submit("order")
