@@ -58,7 +58,7 @@ class _Filter:
 
     def matches_entry(self, entry: LiveTask) -> bool:
         return (
-            _STATE_OF_PHASE.get(entry.phase, lifecycle.WAITING) in self.states
+            _shown_state(entry) in self.states
             and self.first_sequence <= entry.sequence <= self.last_sequence
             and self._matches_place(entry.pool, entry.queue)
             and self._matches_names(entry.user, entry.name, pipeline=entry.stage.partition("/")[0])
@@ -114,6 +114,12 @@ class _Merge:
     def _push(self, sequence: int, candidate: _Candidate | None, rest: Iterator[_Candidate]) -> None:
         head = _Head(negated_sequence=-sequence, order=next(self._orders), candidate=candidate, rest=rest)
         heapq.heappush(self._heap, head)
+
+
+def _shown_state(entry: LiveTask) -> TaskState.ValueType:
+    if entry.attempt and entry.attempt.is_paused:
+        return lifecycle.WAITING
+    return _STATE_OF_PHASE.get(entry.phase, lifecycle.WAITING)
 
 
 def check_queue(queue: str) -> None:

@@ -68,10 +68,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         ("parent", task.parent_id),
         ("taken by", task.taker_id),
         ("submitted", local_time(task.submitted_unix_ms)),
-        (
-            "next attempt",
-            local_time(task.due_unix_ms) if is_waiting and (task.is_paused or task.outage_unix_ms) else "",
-        ),
+        ("next attempt", _next_attempt_text(task)),
         ("expires", _expiry(task) if is_waiting else ""),
         ("finished", local_time(task.finished_unix_ms) if task.finished_unix_ms else ""),
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
@@ -98,6 +95,13 @@ def difference_facts(difference: records.ReplayDifference) -> list[tuple[str, st
         ("difference", difference.id),
         ("what to do", difference.advice),
     ]
+
+
+def _next_attempt_text(task: records.TaskInfo) -> str:
+    if task.state != "waiting" or not (task.is_paused or task.outage_unix_ms):
+        return ""
+    is_retrying = task.attempts and not task.attempts[-1].finished_unix_ms
+    return "under way" if is_retrying else local_time(task.due_unix_ms)
 
 
 def _state_text(task: records.TaskInfo) -> str:

@@ -31,8 +31,12 @@ async def ask() -> str:
 @app.task(serial=True, attempts_max=1)
 async def approve(ctx: Context) -> str:
     await ctx.step("STEP", str, 1)
-    await ctx.wait_for("approval")
+    await ctx.step("pay", wait_for_file, await ctx.wait_for("approval"))
     return "approved"
+
+async def wait_for_file(path: str) -> None:
+    while not os.path.exists(path):
+        await asyncio.sleep(0.01)
 
 @app.task(attempts_max=1)
 async def think(ctx: Context, until: str) -> list[int]:
@@ -80,13 +84,14 @@ def deploy(cluster: LocalCluster, source: str) -> None:
     wait_for_instances(cluster)
 
 
-def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster: LocalCluster) -> None:
+def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster: LocalCluster, tmp_path: Path) -> None:
     """An operator can have it tried again, and the user's next task runs meanwhile."""
     client = cluster.client()
     task = client.tasks.submit("approve", user="bob")
     wait_until(lambda: task.get().wait.signals, "it waits for the approval")
     deploy(cluster, APP.replace("STEP", "renamed"))
-    task.signal("approval", True)
+    paid = tmp_path / "paid"
+    task.signal("approval", str(paid))
     assert client.tasks.submit("ask", user="bob").result(WAIT_S) == "sent"
     wait_until(lambda: any("paused" in each and "STEP" in each for each in client.status().problems), "it is a problem")
     wait_until(lambda: "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}"), "it is shown")
@@ -95,11 +100,15 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     assert f"difference {difference.id} pauses 1 of these, such as {task.id}" in clusterctl(cluster, "tasks list")
     assert clusterctl(cluster, "queues replay --all --paused") == "redrove 1 task\n"
     assert clusterctl(cluster, f"queues replay {task.id}") == "redrove 1 task\n"
-    wait_until(lambda: task.get().state == "running", "it is tried again")
+    wait_until(lambda: not task.get().attempts[-1].finished_unix_ms, "it is tried again")
+    assert "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}")
+    assert task.id in clusterctl(cluster, "tasks list --state waiting")
     assert client.tasks.submit("ask", user="bob").result(WAIT_S) == "sent"
     last = [each for each in task.get().attempts if each.finished_unix_ms][-1]
     assert last.finished_unix_ms - last.started_unix_ms < 12_000  # Its full patience.
     deploy(cluster, APP)
+    wait_until(lambda: task.get().state == "running" and not task.get().is_paused, "its next step runs")
+    paid.touch()
     assert task.result(WAIT_S) == "approved"
 
 

@@ -57,6 +57,11 @@ class Reporter:
             self._report.progressed_unix_ms = self._clock.wall_ms()
             self.send()
 
+    def send_replayed(self) -> None:
+        """Report that the retry of a paused task has got past its difference."""
+        self._report.has_replayed = True
+        self.send()
+
     def note_idleness(self, *, is_idle: bool) -> None:
         """Record that the handler has just become idle, or has just resumed. Call `send_wait` next."""
         report = self._report

@@ -117,6 +117,8 @@ class RequestServer:
         self._stop = stop
         self._may_be_full = state.assignment.may_be_full
         """Whether the user's state may have no room for a commit. See `_check_room`."""
+        self._is_paused = state.assignment.pauses > 0
+        """Whether the task was paused, and this attempt has not got past the difference yet."""
         self._in_progress: set[asyncio.Future[Any]] = set()
         self.inputs = InputRecorder()
         """What the handler has read. It is stored if the attempt fails, so that the failure can be reproduced."""
@@ -130,6 +132,8 @@ class RequestServer:
         """Serve the frequent requests `Append` and `StartStep` without an asyncio task. None leaves it to `serve`."""
         if self._state.stopped is not None or self._state.has_ended:
             return None
+        if self._is_paused:
+            self._note_if_replayed(request)
         if isinstance(request, Append):
             self._reporter.note_progress()
             self.inputs.observe(request, None)
@@ -149,6 +153,8 @@ class RequestServer:
         stopped = self._state.stopped
         if stopped is not None and not _is_charge(request):
             raise TaskCancelled(stopped.error)
+        if self._is_paused:
+            self._note_if_replayed(request)
         call = asyncio.current_task()
         assert call is not None
         self._in_progress.add(call)
@@ -159,6 +165,14 @@ class RequestServer:
             return response
         finally:
             self._in_progress.remove(call)
+
+    def _note_if_replayed(self, request: RuntimeRequest) -> None:
+        """End the pause at a request that a handler makes only once it has matched its whole journal."""
+        # The reply to such an append lets the next step start without a `StartStep`.
+        stores_call = isinstance(request, Append) and any(each.kind == "step" for each in request.entries)
+        if stores_call or isinstance(request, StartStep | Wait):
+            self._is_paused = False
+            self._reporter.send_replayed()
 
     async def _route(self, request: RuntimeRequest) -> Response:
         match request:

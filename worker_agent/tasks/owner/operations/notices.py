@@ -64,8 +64,8 @@ class ChannelNotices:
         if is_queued and any(each.has_notice for each in found.head.turns):  # The user has been told already.
             return
         obstacle = self._reasons.obstacle(row.task)
-        # A paused turn has no obstacle while it is tried again, which takes up most of its first seconds.
-        if obstacle is None and row.task.pauses:
+        # A paused turn has no obstacle while its retry is queued.
+        if obstacle is None and row.task.pauses and not (entry and entry.attempt):
             obstacle = Obstacle("paused", reason="")
         delivery_task = self._context.delivery_tasks.get(row.task.thread)
         if obstacle is None or delivery_task is None:

@@ -73,6 +73,10 @@ class Queries:
             task.pool = entry.pool
             if entry.attempt and entry.attempt.report.HasField("wait"):
                 task.wait.CopyFrom(entry.attempt.report.wait)
+            if entry.attempt and entry.attempt.is_paused:
+                task.state = lifecycle.WAITING
+            elif entry.attempt:
+                task.pauses = 0  # The stored count lasts until the task's next progress, because it sets the backoff.
         return task
 
     def result_of(self, home: Home, task: Task) -> str:

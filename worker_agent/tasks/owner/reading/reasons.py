@@ -60,6 +60,8 @@ class Reasons:
         found = self._awaited_obstacle(task, entry, depth)
         if found or entry is None:
             return found
+        if entry.attempt and entry.attempt.is_paused:
+            return _pause(task)
         if entry.attempt:
             fault = entry.attempt.report.provider_fault
             return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{fault}") if fault else None
@@ -95,8 +97,7 @@ class Reasons:
             if not lacks_instance:
                 return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}")
         if task.pauses and entry.has_wait:
-            cause = differences.describe(task.difference)
-            return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause}")
+            return _pause(task)
         return None
 
     def _provider_fault(self, entry: LiveTask) -> str:
@@ -135,6 +136,11 @@ class Reasons:
                 return "back pressure: the next stage has a long line of this user's items"
             return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
         return why_not_started(self._dispatcher.pool(entry.pool), entry)
+
+
+def _pause(task: Task) -> Obstacle:
+    cause = differences.describe(task.difference)
+    return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause}")
 
 
 def _running_reason(attempt: OwnerAttempt) -> str:

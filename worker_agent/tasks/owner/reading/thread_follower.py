@@ -95,7 +95,7 @@ class ThreadFollower(Subscriber):
         for turn in head.turns:
             entry = self._table.entries.get(turn.id)
             attempt = entry.attempt if entry else None
-            if attempt and not attempt.report.provider_fault and not attempt.awaited:
+            if attempt and not (attempt.report.provider_fault or attempt.awaited or attempt.task.pauses):
                 continue
             # A turn that awaits a child may have left memory.
             row = self._table.row_of(entry) if entry else self._table.row(self.home, turn.id)

@@ -105,6 +105,11 @@ class OwnerAttempt(Claim):
         self.has_waited = row.task.pauses > 0
         self._must_yield = self.has_waited and entry.line is not None and len(entry.line.tasks) > 1
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether it retries a paused task, and has not got past the difference. Callers see such a task as waiting."""
+        return self.task.pauses > 0 and not self.report.has_replayed
+
     # Messages to the instance. Each is sent once the changes so far are durable.
 
     def send(self, message: OwnerMessage) -> None:

@@ -6,11 +6,14 @@ from collections import Counter
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
+from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse, TaskOutput, TaskState, TaskUpdate
 from coordinator.common.model.errors import Refused
+from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import views
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner.followers import Subscriber
+from worker_agent.tasks.owner.lifecycle import RUNNING, WAITING
+from worker_agent.tasks.owner.listing import list_tasks
 from worker_agent.tasks.owner.machine import Owner
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
@@ -223,6 +226,28 @@ def test_a_paused_task_lets_the_next_one_run_and_waits_without_limit(fleet: Flee
     fleet.wait(DAY_S)
     fleet.attach(app_version="bad")
     assert fleet.finish() == paused
+
+
+def listed_as(fleet: Fleet, state: TaskState.ValueType) -> list[tuple[str, bool]]:
+    """Return the id of each task that is listed in a state, and whether it is paused."""
+    page = ListTasksResponse()
+    for _ in list_tasks([fleet.worker.owner], ListTasksRequest(states=[state]), scope=Scope(), page=page):
+        pass
+    return [(each.id, each.is_paused) for each in page.tasks]
+
+
+def test_a_task_is_shown_as_paused_until_a_retry_has_got_past_the_difference(fleet: Fleet) -> None:
+    fleet.attach()
+    task = fleet.submit("chat", user="ann")
+    fleet.finish("PAUSED", difference={"summary": DIFFERENCE})
+    until_assigned(fleet)
+    assert (fleet.task(task).state, DIFFERENCE in fleet.reason(task)) == (WAITING, True)
+    assert (listed_as(fleet, WAITING), listed_as(fleet, RUNNING)) == ([(task, True)], [])
+
+    fleet.assigned[0].report(has_replayed=True)
+    fleet.failover()
+    assert (fleet.task(task).state, fleet.reason(task)) == (RUNNING, "")
+    assert (listed_as(fleet, WAITING), listed_as(fleet, RUNNING)) == ([], [(task, False)])
 
 
 @pytest.mark.parametrize("failover", ["never", "before", "after"])
