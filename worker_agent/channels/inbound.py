@@ -17,7 +17,7 @@ from coordinator.common.model.errors import (
     UserErased,
     UserSuspended,
 )
-from coordinator.features.tasks.waits import new_signal
+from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.calls import File
 from coordinator.features.threads.model import (
     ATTACHMENTS_MAX,
@@ -226,7 +226,7 @@ class Receiver:
             code = model.answer_code(secret, approval.id, self._provider.answer_code_digits)
             if not hmac.compare_digest(answer.code, code):
                 continue
-            encoded = new_signal(approval.signal, answer.is_yes, approval.id)
+            encoded = new_answer(approval.signal, answer.is_yes, approval.id)
             signal = Signal(id=encoded.id, name=encoded.name, value=encoded.value, sent_unix_ms=0, answers=approval.id)
             with suppress(Refused, TaskFinished, TaskNotFound):  # The approval has just been closed.
                 await ctx._runtime.call(SendSignal(approval.turn, signal))

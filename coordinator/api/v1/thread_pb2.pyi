@@ -821,12 +821,33 @@ class TurnRow(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UntakenAnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     LAST_MESSAGE_FIELD_NUMBER: _builtins.int
     STORED_OUTPUTS_FIELD_NUMBER: _builtins.int
     STORED_CHARS_FIELD_NUMBER: _builtins.int
     APPROVALS_FIELD_NUMBER: _builtins.int
+    UNTAKEN_ANSWERS_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OPEN_CALLS_FIELD_NUMBER: _builtins.int
@@ -856,6 +877,10 @@ class TurnRow(_message.Message):
         """The positions of its open approvals, by signal."""
 
     @_builtins.property
+    def untaken_answers(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The positions of the "answer" events of the waits that its handler has not left yet, by signal."""
+
+    @_builtins.property
     def open_calls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of the tool calls of its latest message with any, that have no result yet."""
 
@@ -872,6 +897,7 @@ class TurnRow(_message.Message):
         stored_outputs: _builtins.int = ...,
         stored_chars: _builtins.int = ...,
         approvals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        untaken_answers: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         superseded_by: _builtins.int = ...,
         is_withdrawn: _builtins.bool = ...,
         open_calls: _abc.Iterable[_builtins.str] | None = ...,
@@ -881,7 +907,7 @@ class TurnRow(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resident_usage", b"resident_usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "resident_usage", b"resident_usage", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "has_notice", b"has_notice", "id", b"id", "is_withdrawn", b"is_withdrawn", "last_message", b"last_message", "open_calls", b"open_calls", "position", b"position", "resident_usage", b"resident_usage", "stored_chars", b"stored_chars", "stored_outputs", b"stored_outputs", "summary_arguments", b"summary_arguments", "superseded_by", b"superseded_by", "untaken_answers", b"untaken_answers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

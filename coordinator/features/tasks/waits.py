@@ -94,6 +94,15 @@ def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSigna
     return signal
 
 
+def new_answer(name: str, value: object, question_id: str) -> TaskSignal:
+    """Encode the answer to a question or an approval, which is refused unless that is open. Raises InvalidRequest."""
+    signal = new_signal(name, value, question_id)
+    # Only the same value is a repeat. Another one must be refused, and not acknowledged as a duplicate.
+    signal.id = hashlib.blake2b(f"{signal.id} {signal.value}".encode(), digest_size=12).hexdigest()
+    signal.answers = question_id
+    return signal
+
+
 def parse_value(text: str | bytes) -> object:
     """Decode a signal's value from JSON. Without any text, it is True. Raises InvalidRequest."""
     if len(text) > SIGNAL_BYTES_MAX:

@@ -24,7 +24,7 @@ from coordinator.common.model.keys import check_key, key_hash
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.router import TaskRouter
-from coordinator.features.tasks.waits import new_signal
+from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads import model
 from coordinator.features.threads.search import new_search
 
@@ -169,15 +169,15 @@ class ThreadCalls:
         page = await self.read(thread, limit=1)
         for approval in page.approvals:
             if approval.id == approval_id:
-                signal = new_signal(approval.signal, value, approval.id)
-                signal.answers = approval.id
+                signal = new_answer(approval.signal, value, approval.id)
                 with suppress(TaskFinished):
                     await self.router.signal(approval.turn, signal)
                     return page.thread.length
         raise Refused(
             RefusalReason.PRECONDITION,
             f"approval {approval_id[:100]!r} is not open, so this answer had no effect; "
-            "it has been answered, has timed out, or was withdrawn by a later message",
+            "it has been answered, has timed out, or was withdrawn by a later message. "
+            "To take an answer back, stop its turn",
         )
 
     async def stop(self, thread: str, turn: str = "") -> int:

@@ -214,7 +214,7 @@ class AsyncThreadsClient(Namespace):
                     yield from_proto(records.ThreadEvent, event)
 
     async def answer(self, thread: str, approval_id: str, value: Any = True, *, user: str) -> None:
-        """Answer an approval. Only its first answer counts.
+        """Answer an approval. The first answer is final, and the thread shows it at once.
 
         Args:
             thread: The thread's id.
@@ -223,7 +223,7 @@ class AsyncThreadsClient(Namespace):
             user: The user's id.
 
         Raises:
-            Refused: The approval is not open. A later message may have withdrawn it.
+            Refused: The approval is not open. It may have an answer, or a later message may have withdrawn it.
         """
         await self._calls(user).answer(thread, approval_id, value)
 

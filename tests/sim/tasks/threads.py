@@ -121,7 +121,10 @@ class ThreadOracle(Oracle):
                 if event.type == "answer" and event.is_withdrawn:
                     assert not self.answers.get(event.turn), f"both an answer and a message have won in {event.turn}"
                     assert "paid" not in self.tasks[event.turn].steps, f"{event.turn} has paid after a withdrawal"
+        events = [event for each in self.transcripts.values() for event in each.events]
+        shown = Counter(each.turn for each in events if each.type == "answer" and each.value)
         for turn, has_counted in self.answers.items():
+            assert not has_counted or shown[turn] == 1, f"the answer in {turn} is shown {shown[turn]} times"
             assert has_counted or "paid" not in self.tasks[turn].steps, f"{turn} has paid after a refused answer"
 
 

@@ -60,6 +60,7 @@ from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
+from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 from worker_agent.tasks.owner.threads.reader import ThreadReader
@@ -150,6 +151,7 @@ class Owner:
             residents=self.residents,
             retention=self.retention,
         )
+        self.answers = Answers(self.transcripts)
         self.control = Control(
             context.clock,
             homes=self.homes,
@@ -157,6 +159,7 @@ class Owner:
             placement=self.placement,
             propagation=self.propagation,
             turns=self.turns,
+            answers=self.answers,
             schedules=self.schedules,
             residents=self.residents,
             retention=self.retention,
@@ -240,6 +243,7 @@ class Owner:
             transcripts=self.transcripts,
             summaries=self.summaries,
             rewinds=self.rewinds,
+            answers=self.answers,
             withdrawals=self.withdrawals,
             deletion=self.thread_deletion,
         )

@@ -38,17 +38,21 @@ def _trim(task: Task) -> None:
             del task.questions[0]
 
 
-def take_answer(task: Task, signal: TaskSignal, approval_id: str) -> None:
-    """Close the question that a signal answers, so that it gets no second answer. Raises Refused if it is not open.
+def check_answer(task: Task, signal: TaskSignal, approval_id: str) -> TaskQuestion:
+    """Return the question that a signal says it answers. Raises Refused if that is not open.
 
     Args:
         approval_id: The open approval for the signal's name, if the task is a turn.
     """
-    for index, question in enumerate(task.questions):
-        if signal.name in question.signals and signal.answers in (question.id, approval_id):
-            del task.questions[index]
-            return
-    raise Refused(RefusalReason.PRECONDITION, f"task {task.id} no longer asks for {signal.name!r}; read it again")
+    question = find_unanswered(task, signal.name)
+    if question is None or signal.answers not in (question.id, approval_id):
+        raise Refused(RefusalReason.PRECONDITION, f"task {task.id} no longer asks for {signal.name!r}; read it again")
+    return question
+
+
+def find_unanswered(task: Task, signal: str) -> TaskQuestion | None:
+    """Return the question that a signal with this name would answer."""
+    return next((each for each in unanswered(task) if signal in each.signals), None)
 
 
 def unanswered(task: Task) -> list[TaskQuestion]:

@@ -252,12 +252,14 @@ class _TurnFollower:
     def _answer(self, question: _Question) -> bool:
         if self._has_next_message:
             return False
-        approvals, key = self._reader.approvals() if self._reader else (), ""
+        approvals = self._reader.approvals() if self._reader else ()
+        approval_id = ""
         for approval in approvals:
             if (approval.turn, approval.signal) == (question.task_id, question.signal):
                 self._printer.note(event_text(approval))
-                key = approval.id  # As in `threads.answer`, so that only the first answer counts.
-        on_message = self._reader.typed_ahead.append if self._reader and key else None  # It withdraws the approval.
+                approval_id = approval.id
+        # A message withdraws the approval.
+        on_message = self._reader.typed_ahead.append if self._reader and approval_id else None
         try:
             value = self._printer.ask(question.task_name, question.signal, on_message)
         except EOFError:
@@ -265,6 +267,8 @@ class _TurnFollower:
         # Signals are buffered, so a late answer would approve whatever the task asks next.
         if value and question not in self._questions():
             self._printer.note("the answer was not sent, because that wait has ended")
+        elif value and self._reader and approval_id:
+            self._reader.answer(approval_id, json.loads(value))
         elif value:
-            self._tasks.handle(question.task_id).signal(question.signal, json.loads(value), idempotency_key=key)
+            self._tasks.handle(question.task_id).signal(question.signal, json.loads(value))
         return bool(value)

@@ -49,6 +49,13 @@ class ThreadReader:
             return self._client.read(self._thread, user=self._user, limit=1).approvals
         return ()
 
+    def answer(self, approval_id: str, value: object) -> None:
+        """Answer an approval, or say that it is no longer open."""
+        try:
+            self._client.answer(self._thread, approval_id, value, user=self._user)
+        except Refused as error:
+            echo(str(error), err=True)
+
     def run_command(self, line: str) -> bool:
         """Run a line if it is one of the commands that start no turn, and return whether it was."""
         command, _, text = line.partition(" ")

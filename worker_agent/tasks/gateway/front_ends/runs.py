@@ -157,7 +157,7 @@ class FrontEndRun:
 
     def _is_over(self, position: int) -> bool:
         approvals = self.approvals()
-        # An approval stays open until the handler has taken its answer.
+        # The page may have been read before this run sent its answers.
         waiting = {each.turn for each in approvals} - {each.turn for each in approvals if each.id in self._answered}
         unfinished = {self.replier(each.id) for each in self.page.thread.turns if each.id in self.turns}
         return position >= self.page.thread.length and unfinished <= waiting

@@ -209,8 +209,7 @@ class Exchange:
         """Send the answers to the questions that are still open. A late one must not answer the next wait."""
         asked = [each for each in task.questions if each.id in answers]
         signals = [messages.answer(each, types.ElicitResult.model_validate(answers[each.id])) for each in asked]
-        for question, signal in zip(asked, signals, strict=True):
-            signal.answers = question.id
+        for signal in signals:
             with suppress(TaskFinished, Refused):
                 await self._router.signal(task.id, signal)
 

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.features.tasks.model import FINAL_STATES, user_error
-from coordinator.features.tasks.waits import new_signal
+from coordinator.features.tasks.waits import new_answer
 from worker_agent.tasks.gateway.chat.text import describe_question
 
 Json = dict[str, Any]
@@ -164,4 +164,4 @@ def answer(question: task_pb2.TaskQuestion, result: types.ElicitResult) -> task_
         value = fields["answer"]
     else:
         value = fields
-    return new_signal(name, value, question.id)
+    return new_answer(name, value, question.id)

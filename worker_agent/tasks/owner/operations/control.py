@@ -22,6 +22,7 @@ from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.rows import is_withdrawn, open_approval
 from worker_agent.tasks.owner.threads.turns import Turns
 
@@ -40,6 +41,7 @@ class Control:
         placement: Placement,
         propagation: Propagation,
         turns: Turns,
+        answers: Answers,
         schedules: Schedules,
         residents: Residents,
         retention: Retention,
@@ -50,6 +52,7 @@ class Control:
         self._placement = placement
         self._propagation = propagation
         self._turns = turns
+        self._answers = answers
         self._schedules = schedules
         self._residents = residents
         self._retention = retention
@@ -83,9 +86,14 @@ class Control:
         pending = [each for each in task.signals if each.id not in consumed_ids]
         check_room(task.id, pending, signal, wait)
         self._homes.check_bytes(home, admission.AWAITED_SIGNAL_SHARES if ends_wait else 1)
+        question = None
         if signal.answers:
-            questions.take_answer(task, signal, open_approval(home, task, signal.name))
+            question = questions.check_answer(task, signal, open_approval(home, task, signal.name))
 
+        if task.thread:
+            self._answers.on_signal(home, task, signal)
+        if question:  # It gets no second answer, even once the handler has consumed this one.
+            task.questions.remove(question)
         stored = _add_signal(task, signal, self._clock.wall_ms())
         if attempt:
             attempt.notify(AttemptNotice(signals=[stored]))

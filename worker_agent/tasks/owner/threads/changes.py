@@ -20,6 +20,7 @@ from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.threads import rows, summaries
+from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 from worker_agent.tasks.owner.threads.rewinds import Rewinds
 from worker_agent.tasks.owner.threads.summaries import Summaries
@@ -85,6 +86,7 @@ class ThreadChanges:
         transcripts: Transcripts,
         summaries: Summaries,
         rewinds: Rewinds,
+        answers: Answers,
         withdrawals: Withdrawals,
         deletion: ThreadDeletion,
     ) -> None:
@@ -92,6 +94,7 @@ class ThreadChanges:
         self._transcripts = transcripts
         self._summaries = summaries
         self._rewinds = rewinds
+        self._answers = answers
         self._withdrawals = withdrawals
         self._deletion = deletion
 
@@ -176,11 +179,11 @@ class ThreadChanges:
             self._transcripts.append(edit, event, turn)
         elif event.type == "approval":
             position = self._transcripts.append(edit, event, turn)
+            turn.untaken_answers.pop(event.signal, None)  # The handler has abandoned that wait.
             if len(turn.approvals) < WAITS_MAX and not turn.superseded_by:
                 turn.approvals[event.signal[:_SIGNAL_CHARS_MAX]] = position
-        elif event.type == "answer" and event.signal in turn.approvals:  # Other answers are not the thread's business.
-            event.approval_id = rows.event_id(turn.id, turn.approvals.pop(event.signal))
-            self._transcripts.append(edit, event, turn)
+        elif event.type == "answer":
+            self._answers.on_wait_end(edit, turn, event)
         self._transcripts.save(edit)
 
 

@@ -3,8 +3,9 @@
 A user who is asked to approve a payment of 500, and writes "make it 50", must not be left with two open approvals. The
 message may also arrive just before the question. So this runs whenever a message is accepted, or an approval opens.
 
-An answer wins once its signal is stored with the task, even if the handler has not seen it. A message wins by
-cancelling the turn and closing its questions in one write, after which every answer is refused.
+An answer wins once its signal is stored with the task, even if the handler has not seen it: an attempt may have
+acted on it without the owner's knowledge. The thread shows it at once (answers.py). A message wins by cancelling the
+turn and closing its questions in one write, after which every answer is refused.
 """
 
 from __future__ import annotations
@@ -63,8 +64,8 @@ class Withdrawals:
         withdrawn = []
         for turn in turns:
             row = self._table.row(home, turn.id)
-            if row is None or any(signal.name in turn.approvals for signal in row.task.signals):
-                continue  # The answer came first.
+            if row is None or _has_untaken_answer(turn, row):
+                continue  # The answer came first. Its other approvals are withdrawn once the handler has taken it.
             approvals = [rows.read_event(home, head.thread.id, each) for each in sorted(turn.approvals.values())]
             if not all(each.outlasts_messages for each in approvals):
                 self._close(edit, turn, approvals)
@@ -84,6 +85,11 @@ class Withdrawals:
             self._transcripts.append(edit, result, turn)
         turn.approvals.clear()
         turn.is_withdrawn = True
+
+
+def _has_untaken_answer(turn: TurnRow, row: TaskRow) -> bool:
+    # A signal that came before its question leaves the approval open until the handler takes it.
+    return any(each.name in turn.untaken_answers or each.name in turn.approvals for each in row.task.signals)
 
 
 def _results_of(turn: TurnRow, approvals: list[ThreadEvent]) -> list[ThreadEvent]:

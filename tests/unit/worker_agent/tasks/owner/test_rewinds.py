@@ -13,6 +13,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.scope import Scope
+from coordinator.features.tasks.waits import new_answer
 from coordinator.features.threads.spans import span_of_turns
 from tests.support.drivers.owner import Attempt, Fleet
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
@@ -113,6 +114,10 @@ def send(turn: Attempt, **event: Any) -> None:
 def ask(turn: Attempt, **fields: Any) -> None:
     events = [{"type": "question", "signal": "ok"}, {"type": "approval", "signal": "ok", "text": "Pay?", **fields}]
     turn.write(steps=[b""], thread_changes=[{"event": each} for each in events])
+
+
+def answers_in(chat: Chat) -> list[str]:
+    return [each.value for each in chat.read().events if each.type == "answer"]
 
 
 # Rewinds
@@ -361,6 +366,59 @@ def test_an_answer_that_comes_first_wins_before_the_handler_has_seen_it(chat: Ch
     chat.post("thanks")
     assert not turn.news.is_cancelled
     assert not any(each.is_withdrawn for each in chat.read().events)
+
+
+@pytest.mark.parametrize("state", ["running", "queued", "paused"])
+def test_an_answer_shows_at_once_and_another_one_is_refused(chat: Chat, state: str) -> None:
+    """The handler takes the answer only much later, and the thread does not repeat it then."""
+    turn = chat.start("refund")
+    ask(turn)
+    (approval,) = chat.read().approvals
+    if state != "running":
+        turn.suspend(3_600, signals=["ok"])
+    if state == "queued":
+        chat.fleet.kill()
+    yes = new_answer("ok", True, approval.id)
+    chat.fleet.on_task(Owner.signal, turn.task_id, yes)
+    if state == "paused":
+        chat.fleet.finish("PAUSED")
+    chat.fleet.failover()
+
+    page = chat.read()
+    assert (list(page.approvals), page.thread.turns[0].needs_answer) == ([], False)
+    assert (page.events[-1].approval_id, page.events[-1].value) == (approval.id, "true")
+    chat.fleet.on_task(Owner.signal, turn.task_id, yes)  # The request is repeated.
+    with pytest.raises(Refused, match="no longer asks"):
+        chat.fleet.on_task(Owner.signal, turn.task_id, new_answer("ok", False, approval.id))
+
+    chat.fleet.attach(slots=4, app_version="fixed")
+    (turn,) = chat.fleet.assigned
+    send(turn, type="answer", signal="ok", value="true")
+    assert answers_in(chat) == ["true"]
+
+
+def test_a_plain_signal_closes_all_approvals_of_its_wait(chat: Chat) -> None:
+    turn = chat.start("drink")
+    send(turn, type="question", signal="ok no")
+    for signal in "ok", "no":
+        send(turn, type="approval", signal=signal)
+    approval = chat.read().approvals[0]
+    chat.fleet.signal(turn.task_id, "no")
+    assert (list(chat.read().approvals), answers_in(chat)) == ([], ["", "true"])
+    with pytest.raises(Refused, match="no longer asks"):
+        chat.answer(turn, approval.id)
+    chat.post("thanks")
+    assert not turn.news.is_cancelled
+
+
+def test_a_thread_says_so_if_a_wait_had_ended_before_its_answer(chat: Chat) -> None:
+    """Its time was up, which only the handler knows."""
+    turn = chat.start("refund")
+    ask(turn)
+    (approval,) = chat.read().approvals
+    chat.answer(turn, approval.id)
+    send(turn, type="answer", signal="ok")
+    assert (answers_in(chat), chat.read().events[-1].approval_id) == (["true", ""], approval.id)
 
 
 def test_an_approval_stays_if_it_opts_out_or_its_turn_has_taken_the_message(chat: Chat) -> None:
