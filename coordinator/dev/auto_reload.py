@@ -79,6 +79,10 @@ class _AutoReloader:
 
     async def _reload_all(self, client: AsyncClusterClient) -> None:
         """Reload all workers at once, which is faster than in turn, and say how it went."""
+        self._forget_exited_workers()
+        if not self._apps:
+            self._terminal.say("every worker has exited; stop this command and start it again", "error: ")
+            return
         started_s = time.monotonic()
         slow_notice = asyncio.get_running_loop().call_later(SLOW_RELOAD_S, self._terminal.say, SLOW_RELOAD)
         try:
@@ -112,6 +116,12 @@ class _AutoReloader:
         except CoordinatorError as error:
             return str(error)
         return ""
+
+    def _forget_exited_workers(self) -> None:
+        """Leave out the workers that the developer has killed, as the tutorial does. Nothing starts them again."""
+        for worker_id in list(self._apps):
+            if self._cluster.process(worker_id).exit_status is not None:
+                del self._apps[worker_id]
 
     def _served_names(self) -> set[str]:
         return {name for app in self._apps.values() for name in app.names}
