@@ -63,11 +63,17 @@ def rehearse(session: Session, app: str, env_file: Path | None, count: int, skip
     if hash_seed is None and chosen.tasks:
         chosen.warnings.append("tasks.hash_seed is unknown, so a set may have another order than in the workers")
     report = rehearsal.rehearse(
-        session, code, chosen, hash_seed=hash_seed or 0, environment=os.environ, runs_hooks=not skips_hooks
+        session, code, chosen, hash_seed=hash_seed or 0, environment=_environment(), runs_hooks=not skips_hooks
     )
     session.show(report_to_plain(report), lambda: report_text(report))
     if report.is_refused:
         raise click.exceptions.Exit(EXIT_WOULD_PAUSE)
+
+
+def _environment() -> dict[str, str]:
+    """Put this directory first on the import path. An installed copy of the app may be the old code, and would pass."""
+    paths = [os.getcwd(), os.environ.get("PYTHONPATH", "")]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def _find_hash_seed(session: Session) -> int | None:

@@ -154,6 +154,16 @@ def test_compatible_code_continues_every_task_without_effects(site: Site, rehear
     assert [step.name for step in site.order.steps()] == ["charge"]
 
 
+def test_the_directory_is_rehearsed_and_not_an_installed_copy(
+    rehearse: Rehearse, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A CI job may still have the old code on its import path."""
+    installed = tmp_path_factory.mktemp("installed")
+    (installed / "new_shop.py").write_text(APP)
+    monkeypatch.setenv("PYTHONPATH", str(installed))
+    assert rehearse(APP.replace("5 * RATES", "6 * RATES"), status=EXIT_WOULD_PAUSE)["would_pause"]
+
+
 def test_a_changed_argument_refuses_and_is_explained(site: Site, rehearse: Rehearse) -> None:
     """A task that is running would finish on the old code, so its difference is only a warning."""
     new = APP.replace("5 * RATES", "6 * RATES").replace('"begin"', '"start"')
