@@ -202,6 +202,7 @@ def test_logs_match_lists_and_leave_no_rows_behind(turns: list[list[Call] | None
         tempfile.TemporaryDirectory() as directory,
         closing(create_store(Path(directory, "shard"), 1, 0, HASH_SPACE)) as store,
     ):
-        for name, value in (("ROW_BYTES", 100), ("PAGE_BYTES", 30), ("SWEEP_ROWS", 2), ("SWEEP_BYTES", 1)):
+        for name, value in (("ROW_BYTES", 100), ("SWEEP_ROWS", 2), ("SWEEP_BYTES", 1)):
             patch.setattr(logs, name, value)
+        patch.setattr("coordinator.common.model.log_rows.PAGE_BYTES", 30)
         asyncio.run(main(Shard(store)))
