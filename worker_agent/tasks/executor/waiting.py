@@ -125,7 +125,7 @@ class Waiter:
         self._changed = asyncio.Event()
         self.must_leave = False
         """See `leave`."""
-        self._must_not_idle = False
+        self.must_not_idle = False
         """See `stop_idling`."""
         self._must_yield = False
         """Whether the owner has asked it to let its user's next task run."""
@@ -159,7 +159,7 @@ class Waiter:
 
     def stop_idling(self) -> None:
         """Suspend at a wait or a commit point instead of staying in memory. Steps may still start."""
-        self._must_not_idle = True
+        self.must_not_idle = True
         self._wake()
 
     def signal(self, name: str) -> None:
@@ -207,26 +207,26 @@ class Waiter:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(duration_s):
-                    while not (self._must_yield or self._must_not_idle):
+                    while not (self._must_yield or self.must_not_idle):
                         await self._changed.wait()
         finally:
             self._is_lingering = False
             self._on_change()
 
     async def pause(self, duration_s: float) -> bool:
-        """Return True after `duration_s`, or False as soon as the attempt must leave. It does not count as idle."""
+        """Return True after `duration_s`, or False as soon as `stop_idling` is called. The slot stays in use."""
         with suppress(TimeoutError):
             async with asyncio.timeout(duration_s):
-                while not self.must_leave:
+                while not self.must_not_idle:
                     await self._changed.wait()
-        return not self.must_leave
+        return not self.must_not_idle
 
     def _wakeup(self, request: Wait, stay_s: float) -> Wakeup | None:
         """Return how a wait ends, or None if it goes on."""
         now_ms = self._clock.wall_ms()
         is_commit_point = request.activity == "committed"
         # Suspend even if the wait is over, or a busy loop would never yield. Each attempt gets to commit once first.
-        if is_commit_point and self._has_committed and (self._must_yield or self._must_not_idle):
+        if is_commit_point and self._has_committed and (self._must_yield or self.must_not_idle):
             return Wakeup(now_ms, [], must_suspend=True)
 
         oldest_by_name = {
@@ -242,7 +242,7 @@ class Waiter:
             return None
         is_sleep = not request.signals and not request.children
         outlasts_stay = stay_s <= 0 or (is_sleep and request.until_unix_ms > now_ms + 1000 * stay_s)
-        if outlasts_stay or self._must_not_idle or (is_commit_point and self._must_yield):
+        if outlasts_stay or self.must_not_idle or (is_commit_point and self._must_yield):
             return Wakeup(now_ms, [], must_suspend=True)
         return None
 

@@ -28,7 +28,7 @@ class ProviderWaits:
 
     async def wait(self, request: AwaitProvider) -> bool:
         """Return True after the delay, or False as soon as it is known that the call must not wait."""
-        if self._waiter.must_leave or not self._pool.admit_provider_wait(self._held):
+        if self._waiter.must_not_idle or not self._pool.admit_provider_wait(self._held):
             return False
         self._calls.add(request.call)
         fault = describe_fault(request.error)  # The rest may quote a prompt, which operators must not see.
