@@ -43,13 +43,14 @@ NOW = datetime.datetime.now(datetime.UTC)
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
     f"/coordinator.api.v1.{name}Service/"
-    for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Link", "Schedule", "Blob", "User")
+    for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Link", "Schedule", "Blob", "User", "App")
 )
 STREAMS_IN = (
     "/coordinator.api.v1.SessionService/Open",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 )
 STREAMS_OUT = (
+    "/coordinator.api.v1.AppService/ReloadApp",
     "/coordinator.api.v1.ClusterService/StreamEvents",
     "/coordinator.api.v1.LaunchService/ReadOutput",
     "/grpc.health.v1.Health/Watch",

@@ -41,6 +41,17 @@ def wait_ready(client: ClusterClient, pool: str, count: int) -> None:
     wait_until(lambda: sum(each.ready for each in client.queues.list(pool=pool)) == count, f"{count} tasks are ready")
 
 
+def wait_until_instances_have_heard(client: ClusterClient, user: str) -> None:
+    """Run a task of a user on both instances. What its owner has announced before then has arrived, being ahead."""
+    places: set[int] = set()
+
+    def has_reached_both() -> bool:
+        places.add(client.tasks.submit("place", user=user).result(WAIT_S))
+        return len(places) == 2
+
+    wait_until(has_reached_both, "both instances have run a task")
+
+
 def finish(gate: Gate, handles: list[TaskHandle]) -> None:
     gate.open("all")
     for handle in handles:
@@ -53,6 +64,7 @@ def test_p0_gets_the_next_slot_of_whichever_instance_frees_one(client: ClusterCl
     for finishing, user in zip(gate.wait_count(6), spread_users(client, 3), strict=True):
         handles.append(gate.submit("wide", user, user=user, priority="P0"))
         wait_ready(client, "wide", 11)
+        wait_until_instances_have_heard(client, user)
         before = gate.started()
         gate.open(finishing)
         assert gate.wait_count(len(before) + 1)[len(before) :] == [user]
