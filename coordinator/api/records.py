@@ -261,9 +261,9 @@ class TaskTraits(Record, proto="catalog.TaskTraits"):
     is_refused_while_suspended: bool = False
     """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
     delivers_thread: str = ""
-    """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this
-    id also accepts this task, with the event's `position` and `event_id` as its arguments. For a turn that
-    waits, it gets the turn's id and a `notice` instead."""
+    """The id of a thread. The write that stores a message, an approval, its answer or a failure in any user's
+    thread with this id also accepts this task, with the event's `position` and `event_id` as its arguments. For
+    a turn that waits, it gets the turn's id and a `notice` instead."""
     summarizes_threads: bool = False
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts
     this task, with the `thread` as an argument. Nobody else may submit it."""
@@ -293,7 +293,7 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     pool: str = ""
     """The pool that runs it."""
     priority: TaskPriority = ""
-    """The default class."""
+    """The default class; unspecified means P2, and P5 for the runs of a recurring schedule."""
     serial: bool = False
     """Run a user's serial tasks in this pool one at a time, in submission order. Requires a user."""
     attempts_max: int = 0
@@ -322,6 +322,8 @@ class TaskDefinition(Record, proto="catalog.TaskDefinition"):
     """Absent for an ordinary task."""
     notices: TaskNotices = field(default_factory=TaskNotices._absent)
     """Absent unless its author has replaced a text."""
+    loop: str = ""
+    """A cron schedule. The leader keeps a job with these times that fans the task out. Empty for none."""
     app: str = ""
     """The application that registered it, as "module:attribute"."""
 
@@ -460,6 +462,24 @@ class ChangeSettingsResponse(Record, proto="cluster.ChangeSettingsResponse"):
 
     settings: Settings = field(default_factory=Settings._absent)
     """The updated settings."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ConnectionInfo(Record, proto="connection.ConnectionInfo"):
+    """What may be shown of a user's connection. It has no token."""
+
+    name: str = ""
+    """As the app has declared it."""
+    account: str = ""
+    """The user's address or name at the service, if the service has told it."""
+    scopes: Sequence[str] = field(default_factory=list)
+    """The scopes that the user has granted."""
+    connected_unix_ms: int = 0
+    """When the user connected it."""
+    refreshed_unix_ms: int = 0
+    """When its access token was last issued."""
+    is_expired: bool = False
+    """The service no longer accepts the grant, so the user must connect again."""
 
 
 OverlapPolicy: TypeAlias = Literal["", "skip", "allow", "queue", "cancel_previous"]
@@ -990,6 +1010,8 @@ class Master(Record, proto="cluster.Master"):
     """When an unreachable master announced a clean stop; 0 if it did not."""
     is_standby: bool = False
     """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
+    sync_ms: float = 0.0
+    """The median time of the latest syncs of its log; 0 if there were too few in the last minute."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1324,7 +1346,7 @@ class CronJob(Record, proto="types.CronJob"):
     paused: bool = False
     """True while it is paused."""
     source: str = ""
-    """Where the definition came from: "config" or "api"."""
+    """Where the definition came from: "config", "api" or "app"."""
     decided_until_unix_ms: int = 0
     """Every scheduled time up to this one has been decided: launched, or recorded with a reason."""
     created_unix_ms: int = 0
@@ -1335,6 +1357,10 @@ class CronJob(Record, proto="types.CronJob"):
     """Raft index of the last change; the generation of its assignment."""
     skipped_intervals: Sequence[SkippedInterval] = field(default_factory=list)
     """Skipped intervals that the leader has not yet recorded in the history, ascending."""
+    reached_unix_ms: int = 0
+    """How far its times were decided before the clock was set back; 0 if that has never moved its watermark."""
+    rewinds: int = 0
+    """How often its watermark has been moved back."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1629,6 +1655,12 @@ class Node(Record, proto="types.Node"):
     """It only runs tasks, and receives no shards or cron jobs."""
     stopped_unix_ms: int = 0
     """When it last stopped cleanly; 0 if it never did, or has failed since."""
+    slow_reason: str = ""
+    """Why it is out of the in-sync sets for being much slower than its peers; empty if it is not."""
+    slow_since_unix_ms: int = 0
+    """When it was last taken out for that; 0 if never."""
+    slow_count: int = 0
+    """How often that has happened in a row. Each time doubles how long it stays out."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1696,6 +1728,13 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """host:port at which the other workers reach it; empty for a stateless instance."""
     app_error: str = ""
     """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
+    sync_ms: float = 0.0
+    """The median time of its latest probes of its disk, each one write and sync; 0 if unknown."""
+    round_trips_ms: Mapping[str, float] = field(default_factory=dict)
+    """The median time of its latest round trips to other shard workers, by their gRPC address."""
+    probe_lateness_ms: float = 0.0
+    """The longest delay of its timers during those probes, if any was slow. A busy process measures long times
+    too."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1903,6 +1942,8 @@ class ShardStats(Record, proto="session.ShardStats"):
     """How much of the limit that user has used."""
     dominant_user: str = ""
     """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
+    loops_without_job: Sequence[str] = field(default_factory=list)
+    """The tasks of the loops that its users have enabled, and whose cron job is missing or paused."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1985,7 +2026,8 @@ AttemptOutcome: TypeAlias = Literal[
 - `"cancelled"`: Stopped because the task was cancelled.
 - `"released"`: Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses
   up no attempt.
-- `"crashed"`: The handler process died or was killed. Retried in a process of its own.
+- `"crashed"`: The handler process died or was killed. Retried. It uses up an attempt only if the task ran
+  alone.
 - `"suspended"`: The handler left memory during a long wait. Uses up no attempt.
 - `"interrupted"`: Stopped for a newer message. Uses up no attempt.
 - `"paused"`: A replay did not repeat the recorded calls, and has had no new effect. Uses up no attempt.
@@ -2047,6 +2089,8 @@ class TaskQuestion(Record, proto="task.TaskQuestion"):
     """Any one of these signals answers it."""
     prompt: str = ""
     """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
+    takes_code: bool = False
+    """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2314,11 +2358,12 @@ class PlanCapacityResponse(Record, proto="metrics.PlanCapacityResponse"):
     """The resources for a load."""
 
     model: CapacityPlan = field(default_factory=CapacityPlan._absent)
-    """From the planning model."""
+    """From a fixed model for heavy agents, with 5 users per instance. One that mostly waits for a model needs far
+    less."""
     measured: CapacityPlan = field(default_factory=CapacityPlan._absent)
     """From the last day's use per active user; unset without enough history."""
     growth: Sequence[CapacityPlan] = field(default_factory=list)
-    """The standard growth projection, which does not depend on the request."""
+    """The growth projection of the same model, which does not depend on the request."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2597,6 +2642,9 @@ class OpenTurn(Record, proto="thread.OpenTurn"):
     """It waits for an answer to an approval."""
     superseded_by: int = 0
     """The position of the rewind or reset that has cancelled it, or 0. It is about to end."""
+    is_working: bool = False
+    """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being
+    cancelled."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2680,9 +2728,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     "tool": the result of a tool call. "approval": the turn waits for the user's answer. "answer": that wait has
     ended. "end": the turn has ended. "rewind": the events that it `covers` are superseded, as by an edit of a
     message. "reset": the same for the whole conversation before it. "summary": its text stands for the events
-    that it `covers` in a model's history. "draft": more of an assistant's message that is still being written.
-    It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It is not
-    stored either."""
+    that it `covers` in a model's history. "heard": a caller has interrupted its turn. In a model's history, its
+    text replaces all that the turn has said. "draft": more of an assistant's message that is still being
+    written. It is not stored. "waiting": the turn waits for a provider or is paused, and the text says so. It
+    is not stored either."""
     position: int = 0
     """Starts at 1. It is the cursor for reading on. A draft has none."""
     id: str = ""
@@ -2740,6 +2789,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "approval": a later message does not withdraw it."""
     is_front_end_call: bool = False
     """On "approval": the user's page is to run the tool call, and the answer is its result."""
+    takes_code: bool = False
+    """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
+    is_notice: bool = False
+    """On "assistant": it may quote others, so a model reads it as data, and not as the assistant's own words."""
     elapsed_ms: int = 0
     """On "end": the time since the turn was accepted, including its waits."""
     usage: TurnUsage = field(default_factory=TurnUsage._absent)

@@ -52,7 +52,7 @@ KEYS_MIN = 1_000
     help="The app to run; its module may be in the current directory (default: worker.app, or an example agent).",
 )
 @click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 1, or as many as before).")
-@click.option("--full", is_flag=True, help="Start three masters, three workers and fifteen example jobs.")
+@click.option("--full", is_flag=True, help="Start three masters and three workers.")
 @click.option(
     "--stand-in",
     "uses_stand_in",
@@ -102,8 +102,7 @@ def dev(
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
     7401 (HTTP) and 7501 (gateway). The dashboard uses port 7100, or another if that is taken.
 
-    The cron jobs are the example assistant's loops: those that the app has, or with --full all fifteen. They do nothing
-    until a user enables one.
+    With --full and without --app, it has the fifteen cron jobs of the example cluster.toml.
 
     \b
     Examples:
@@ -187,10 +186,11 @@ def _run_cluster(
             del os.environ[name]
     config = quickstart.with_workers(saved or quickstart.default_config(is_full=is_full), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
+    if is_full and not saved and not app:
+        config = quickstart.with_example_jobs(config)
     app = app or config.worker.app or EXAMPLE_APP
     tasks, cross_user_pools = inspect_app(app)
     config = quickstart.with_cross_user_instances(config, cross_user_pools)
-    config = quickstart.with_loops_of_app(config, tasks)
     config = demo.configure(config) if is_demo else config
     quickstart.check_not_in_use(directory, config, [*(master.id for master in config.masters), *worker_ids])
     if config != saved:

@@ -32,6 +32,7 @@ COMMANDS = (
     CliCommand(
         "masters", "coordinator.cli.masters:masters", "List, add, remove or replace masters, or transfer leadership."
     ),
+    CliCommand("machines", "coordinator.cli.machines:machines", "Remove a machine with its master and its worker."),
     CliCommand("backup", "coordinator.cli.backup.commands:backup", "Create, list or verify backups."),
     CliCommand("restore", "coordinator.cli.backup.commands:restore", "Restore a cluster from a backup."),
     CliCommand("resume", "coordinator.cli.backup.commands:resume", "Let a restored cluster start to work."),
@@ -40,7 +41,9 @@ COMMANDS = (
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
     CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
     CliCommand(
-        "serve", "coordinator.cli.serve:serve", "Run a durable cluster on this machine: one master and one worker."
+        "serve",
+        "coordinator.cli.serve.command:serve",
+        "Run a durable cluster on this machine: one master and one worker.",
     ),
     CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
@@ -50,11 +53,13 @@ COMMANDS = (
 SECTIONS = {
     "Everyday": ("dev", "run", "chat", "tasks", "rehearse", "reload", "status", "ui"),
     "Users and their data": (
-        "users", "threads", "state", "blobs", "secrets", "schedules", "channels", "residents", "quota",
+        "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),
     "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
     "Monitoring": ("doctor", "health", "events", "alerts", "metrics"),
-    "Machines and shards": ("nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait"),
+    "Machines and shards": (
+        "machines", "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
+    ),
     "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),
 }  # fmt: skip
 """The order of `clusterctl --help`."""

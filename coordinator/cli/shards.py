@@ -237,8 +237,8 @@ def merge(session: Session, lower: int, upper: int) -> None:
 def release(session: Session, shard: int) -> None:
     """Release a shard from quarantine so that it can move again.
 
-    A shard is quarantined after several of its primaries fail in a row. Investigate first: `clusterctl shards show` and
-    `clusterctl events` list the failures.
+    A shard is quarantined after several of its primaries crash in a row, for ten minutes. Investigate first:
+    `clusterctl shards show` and `clusterctl events` list the crashes.
 
     \b
     Example:

@@ -21,6 +21,7 @@ from coordinator.features.auth.access.client import AccessClient, AsyncAccessCli
 from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
 from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
 from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
+from coordinator.features.connections.client import AsyncConnectionsClient, ConnectionsClient
 from coordinator.features.cron.client import AsyncCronClient, CronClient
 from coordinator.features.deployments.client import AsyncDeploymentsClient, DeploymentsClient
 from coordinator.features.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
@@ -70,6 +71,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.residents = connection.shared(AsyncResidentsClient)
         self.schedules = connection.shared(AsyncSchedulesClient)
         self.secrets = connection.shared(AsyncSecretsClient)
+        self.connections = connection.shared(AsyncConnectionsClient)
         self.threads = connection.shared(AsyncThreadsClient)
         self.users = connection.shared(AsyncUsersClient)
         self.cron = connection.shared(AsyncCronClient)
@@ -127,6 +129,7 @@ class ClusterClient(AdminClient):
         self.residents = ResidentsClient(connection)
         self.schedules = SchedulesClient(connection)
         self.secrets = SecretsClient(connection)
+        self.connections = ConnectionsClient(connection)
         self.threads = ThreadsClient(connection)
         self.users = UsersClient(connection)
         self.cron = CronClient(connection)

@@ -189,6 +189,14 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(
+        "connections",
+        commands=(
+            CliCommand(
+                "connections", "coordinator.features.connections.cli:connections", "List a user's outside accounts."
+            ),
+        ),
+    ),
+    Feature(
         "schedules",
         roles="coordinator.features.schedules.roles:ROLES",
         commands=(

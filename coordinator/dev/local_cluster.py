@@ -27,6 +27,7 @@ from coordinator.common.tls.credentials import PLAINTEXT, Credentials, client_cr
 from coordinator.common.tls.provision import OPERATOR, ensure_cluster
 from coordinator.dev.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.dev.ports import free_ports
+from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
 from coordinator.features.tasks.settings import TaskSettings
 
@@ -65,6 +66,7 @@ def make_config(masters: int, workers: int, discovery: DiscoverySettings | None 
     addresses = (f"127.0.0.1:{port}" for port in free_ports(3 * masters))
     return ClusterConfig(
         name="local",
+        backup=BackupSettings(warn_if_missing=False),
         tasks=TaskSettings.of_new_cluster(),
         discovery=discovery or DiscoverySettings(),
         masters=tuple(

@@ -12,11 +12,12 @@ import subprocess
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, TypeVar
 
-from coordinator.common.config.addresses import is_loopback, join_address
+from coordinator.common.config.addresses import is_loopback, join_address, split_address
 from coordinator.common.config.env_file import with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
-from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings
+from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.dev.daemons import Daemon, Process
 from coordinator.dev.errors import LocalError
@@ -30,6 +31,7 @@ MASTER_PORTS = (7101, 7151, 7201)
 WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
 _HEADER = "# Read at each start. When clusterctl rewrites this file, it keeps your settings, but not your comments.\n\n"
 _ENV_HEADER = "# Variables for the app, as NAME=value. A reload reads them again.\n"
+_Settings = TypeVar("_Settings", MasterSettings, WorkerSettings)
 
 
 class AttachedDaemon(Daemon):
@@ -65,11 +67,13 @@ class Machine:
         ids = json.loads(marker) if marker else {"master": f"m{name}", "worker": f"w{name}"}
         self.master_id: str = ids["master"]
         self.worker_id: str = ids["worker"]
+        self.detects_host = bool(ids.get("detects_host"))
+        """Whether the address is that of the default route, and not one that the operator chose."""
 
     def create(self) -> None:
-        """Create the directory and record the daemons' ids."""
+        """Create the directory and record the daemons' ids and `detects_host`."""
         make_private_directory(self.directory)
-        ids = {"master": self.master_id, "worker": self.worker_id}
+        ids = {"master": self.master_id, "worker": self.worker_id, "detects_host": self.detects_host}
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
 
     def save_variables(self, variables: Mapping[str, str]) -> None:
@@ -78,6 +82,17 @@ class Machine:
         if content is None or variables:
             text = _ENV_HEADER if content is None else content.decode("utf-8-sig")
             write_durably(self.env_path, with_variables(text, variables).encode())
+
+    def host(self, config: ClusterConfig) -> str:
+        """Return the name or IP address that this machine advertises."""
+        return split_address(master_settings(config, self.master_id).grpc_address)[0]
+
+    def moved(self, config: ClusterConfig, new_host: str) -> ClusterConfig:
+        """Replace this machine's host, and keep the ports and bind addresses that the operator has changed."""
+        old_host = self.host(config)
+        masters = [_moved(each, old_host, new_host) if each.id == self.master_id else each for each in config.masters]
+        workers = [_moved(each, old_host, new_host) if each.id == self.worker_id else each for each in config.workers]
+        return replace(config, masters=tuple(masters), workers=tuple(workers))
 
     def at_host(self, config: ClusterConfig, host: str) -> ClusterConfig:
         """Add this machine's daemons to a configuration, or move them to another address. Raises ConfigError."""
@@ -111,7 +126,8 @@ def save_config(directory: Path, config: ClusterConfig) -> None:
 
 def new_cluster() -> ClusterConfig:
     """Build the configuration of a new cluster, without its daemons."""
-    placement = PlacementSettings(replicas=3, replicas_follow_workers=True)
+    # A write needs two copies, so five machines need four to survive the failure of any two.
+    placement = PlacementSettings(replicas=4, replicas_follow_workers=True)
     return ClusterConfig(name="fleet", tasks=TaskSettings.of_new_cluster(), placement=placement)
 
 
@@ -125,6 +141,21 @@ def master_at(master_id: str, host: str, offset: int = 0) -> MasterSettings:
     """Return the settings of a master on the standard ports, plus `offset`."""
     addresses = (join_address(host, port + offset) for port in MASTER_PORTS)
     return MasterSettings(master_id, *addresses, *(_bind(host, port + offset) for port in MASTER_PORTS))
+
+
+def _moved(daemon: _Settings, old_host: str, new_host: str) -> _Settings:
+    changes: dict[str, Any] = {}
+    for kind in ("grpc", "peer", "http", "gateway"):
+        address = getattr(daemon, f"{kind}_address", "")
+        if not address:
+            continue
+        host, port = split_address(address)
+        if host != old_host:
+            continue
+        changes[f"{kind}_address"] = join_address(new_host, port)
+        if getattr(daemon, f"{kind}_bind") == _bind(old_host, port):
+            changes[f"{kind}_bind"] = _bind(new_host, port)
+    return replace(daemon, **changes)
 
 
 def _bind(host: str, port: int) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,13 +29,14 @@ from coordinator.dev.daemons import running_with
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.dev.machine import master_at, save_config
+from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
 from coordinator.features.quotas.policy import DEV_PROFILE
 
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0
 _EXAMPLE_LOOPS = (
-    ("*/5 * * * *", "high", "send_reminders"),
+    ("*/5 * * * *", "high", "call_again"),
     ("*/10 * * * *", "high", "check_mail"),
     ("*/15 * * * *", "medium", "watch_pages"),
     ("*/15 * * * *", "medium", "send_held"),
@@ -54,13 +55,12 @@ _EXAMPLE_LOOPS = (
 
 
 def default_config(*, is_full: bool) -> ClusterConfig:
-    """Build the configuration of a new quickstart on fixed ports: one master, or three and the example jobs."""
+    """Build the configuration of a new quickstart on fixed ports, with one master or three."""
     masters = tuple(master_at(f"m{index + 1}", LOOPBACK, index) for index in range(3))
+    config = ClusterConfig(name="quickstart", masters=masters, backup=BackupSettings(warn_if_missing=False))
     if is_full:
-        return with_example_jobs(ClusterConfig(name="quickstart", masters=masters))
-    return ClusterConfig(
-        name="quickstart", masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True)
-    )
+        return config
+    return replace(config, masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True))
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
@@ -76,12 +76,6 @@ def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
         )
         for number, (schedule, priority, task) in enumerate(_EXAMPLE_LOOPS, 1)
     )
-    return replace(config, cron=replace(config.cron, jobs=jobs))
-
-
-def with_loops_of_app(config: ClusterConfig, tasks: Collection[str]) -> ClusterConfig:
-    """Give a cluster without jobs those of the example loops for which its app has a task."""
-    jobs = config.cron.jobs or tuple(job for job in with_example_jobs(config).cron.jobs if job.task in tasks)
     return replace(config, cron=replace(config.cron, jobs=jobs))
 
 

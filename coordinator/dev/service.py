@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import psutil
@@ -88,14 +89,26 @@ class Service:
         """Return the end of the service's log, or "" if this account may not read it."""
         return self._ask("journalctl", "--quiet", "--output=cat", f"--lines={LOG_LINES}", "-u", NAME)
 
-    def install(self, machine: Machine) -> None:
-        """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError."""
+    def disable(self) -> None:
+        """Keep the service from starting at boot."""
+        subprocess.call(["systemctl", *self._scope, "disable", NAME], env=self._environment)
+
+    def is_this_process(self) -> bool:
+        """Return whether the caller is the service's main process."""
+        return self._ask("systemctl", "show", "--value", "--property=MainPID", NAME) == str(os.getpid())
+
+    def install(self, machine: Machine, prefix: Sequence[str] = ()) -> None:
+        """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError.
+
+        Args:
+            prefix: A command that executes `clusterctl serve`.
+        """
         app_directory = named_working_directory()
         unit = _UNIT.format(
             app_directory=app_directory,
             named_directory=json.dumps(f"PWD={app_directory}", ensure_ascii=False),
             reload=_clusterctl_line("--config", str(machine.config_path), "reload", machine.worker_id),
-            start=_clusterctl_line("serve", "--dir", str(machine.directory)),
+            start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
             target="multi-user.target" if self._is_root else "default.target",
         )
         user_units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user").expanduser()
@@ -137,7 +150,8 @@ def has_systemd() -> bool:
     return shutil.which("systemctl") is not None
 
 
-def _clusterctl_line(*arguments: str) -> str:
+def _clusterctl_line(*arguments: str, prefix: Sequence[str] = ()) -> str:
     """Quote a command for a unit. systemd expands `$` in the arguments, but not in the program's path."""
-    words = [str(program("clusterctl")), *(argument.replace("$", "$$") for argument in arguments)]
+    command = [*prefix, str(program("clusterctl")), *arguments]
+    words = [command[0], *(word.replace("$", "$$") for word in command[1:])]
     return " ".join(json.dumps(word, ensure_ascii=False) for word in words)

@@ -38,6 +38,7 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import generic_handlers_only
 from coordinator.common.runtime.http.server import HttpServer
 from coordinator.common.runtime.lock import DirectoryLock
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.stalls import StallMonitor
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
@@ -55,6 +56,7 @@ from coordinator.server.rpc.cluster import ClusterServicer
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
 from coordinator.server.rpc.sessions import SessionHub, SessionServicer
+from coordinator.server.slow_leader import hand_off_while_slow
 from coordinator.server.telemetry import health as health_view
 from coordinator.server.telemetry.event_log import EventLog
 from coordinator.server.telemetry.metrics import MasterMetrics
@@ -177,6 +179,7 @@ class MasterDaemon:
             own = (self._watch(), self._log_stalls(), self._admission.measure_queue(self._probe_own_port))
             for work in (*own, *(run(self._master) for part in server_parts() for run in part.tasks)):
                 self._tasks.spawn(work)
+            self._tasks.spawn(hand_off_while_slow(self._raft, self._channels))
         except BaseException:
             await self._shut_down()
             raise
@@ -239,7 +242,7 @@ class MasterDaemon:
         """Wait for a fatal error and raise it."""
         if self._failure is None:
             raise AssertionError("wait_failed before start")
-        await asyncio.shield(self._failure)
+        await shield(self._failure)
 
     async def stop(self) -> None:
         """Transfer leadership, close sessions and streams, and close the log, within STOP_TIMEOUT_S."""

@@ -3,8 +3,8 @@
 Ordering rules:
 - Controllers exist only from a successful barrier in this term until leadership ends. They therefore start from every
   acknowledged write and never act for a past term.
-- Events are processed one at a time, in order. Events caused by an action join the back of the queue. Controllers never
-  run inside Raft callbacks, so a slow controller does not delay a log entry.
+- Events are processed one at a time: heartbeats first, the others in order (event_queue.py). Events caused by an action
+  join the back of the queue. Controllers never run inside Raft callbacks, so a slow one does not delay a log entry.
 - Proposals from one event loop iteration are batched, so a thousand launches at midnight need only a few log entries.
   Each proposal still gets its own result.
 - Worker leases are granted only while this master holds the leader lease.
@@ -17,19 +17,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.discovery.interface import Discovery
 from coordinator.common.model import Monotonic
+from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.rpc.digests import SHARD_MAP
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.core.control import interface
 from coordinator.core.control.batches import batches, results_of
+from coordinator.core.control.event_queue import EventQueue
 from coordinator.core.control.leader import LeaderControl
 from coordinator.core.machine.machine import refusal_if_disabled
 from coordinator.core.machine.state import NodeChanged, Transition
@@ -39,6 +39,8 @@ from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.serving import server_parts
 from coordinator.features.tasks.usage import SharedUsage
 from coordinator.server.cluster_version import raise_cluster_version
+from coordinator.server.grants import GrantGate
+from coordinator.server.map_digests import ShardMapDigests
 from coordinator.server.planner_process import PlannerProcess
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
 from coordinator.server.rpc.forward import MasterChannels
@@ -87,21 +89,20 @@ class LeaderDriver:
         self._discovery = discovery
         self._on_fatal = on_fatal
         self._usage = SharedUsage()
+        self._grants = GrantGate(lambda: self._raft.has_lease, self._send_grant)
         self.membership = MembershipChanges(master.raft)
         self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
         self.planning = PlannerProcess(master.config.placement, lambda: self.post(interface.PlanReady()))
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
         self._term = 0
-        self._announced_shards: object = None
-        self._shards_generation = 0
-        """A Raft index since which the shards have not changed."""
+        self._map_digests = ShardMapDigests()
         self._has_stopped = False
         self._tasks = BackgroundTasks(self._on_task_error)
         """The background work and proposals of the current term. A failure is fatal to this master."""
         self._pending: list[interface.Propose] = []
         """Proposals to batch at the end of this event loop iteration."""
-        self._events: deque[interface.Event] = deque()
+        self._events = EventQueue()
         self._is_drain_scheduled = False
         self._is_advance_due = False
         self._wake: asyncio.TimerHandle | None = None
@@ -130,11 +131,9 @@ class LeaderDriver:
 
     def _cache_digests(self, node_id: str) -> dict[str, bytes]:
         state = self._raft.state
-        if state.shards is not self._announced_shards:
-            self._announced_shards, self._shards_generation = state.shards, state.index
         readers = (item for part in server_parts() for item in part.cache_digests.items())
         digests = {name: read(self._master, state, node_id) for name, read in readers}
-        return digests | {SHARD_MAP: self._shards_generation.to_bytes(8)}
+        return digests | self._map_digests.read(state)
 
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
         """Build a redirect to the last known leader."""
@@ -211,6 +210,7 @@ class LeaderDriver:
         self._tasks = BackgroundTasks(self._on_task_error)  # A second cancellation would interrupt their cleanup.
         self._events.clear()
         self._pending.clear()
+        self._grants.clear()
         if self._wake is not None:
             self._wake.cancel()
             self._wake = None
@@ -237,7 +237,7 @@ class LeaderDriver:
             self._usage.on_heartbeat(event.node_id, event.heartbeat)
             for observe in self._heartbeat_observers:
                 observe(event.node_id, event.heartbeat)
-        interface.queue(self._events, event)
+        self._events.put(event)
         self._schedule_drain()
 
     def _on_transition(self, transition: Transition) -> None:
@@ -283,7 +283,7 @@ class LeaderDriver:
             for _ in range(len(self._events)):
                 if self.control is None or not self._events:
                     return
-                event = self._events.popleft()
+                event = self._events.pop()
                 self._run_step(self.control.on_event(self._clock.monotonic(), self._clock.wall_ms(), event))
                 if self._clock.monotonic() >= yield_at:
                     break
@@ -320,18 +320,10 @@ class LeaderDriver:
                     self.post(interface.ProposalEnded(action.token, None, refusal))
                 else:
                     self._pending.append(action)
+            case interface.SendToNode() if action.message.HasField("lease_grant"):
+                self._grants.put(action)
             case interface.SendToNode():
-                # Without the leader lease this master may have been deposed. The new leader relies on it granting no
-                # more worker leases.
-                is_grant = action.message.HasField("lease_grant")
-                if not is_grant or self._raft.has_lease:
-                    if is_grant:
-                        grant, node_id = action.message.lease_grant, self._hub.node_id(action.session)
-                        grant.cache_digests.update(self._cache_digests(node_id))
-                        grant.leader_unix_ms = self._clock.wall_ms()
-                        self._usage.complete(grant, self._raft.state, node_id)
-                    action.message.leader_clock_us = self._clock_us()
-                    self._hub.send(action.session, action.message)
+                self._send(action)
             case interface.SendAssignment():
                 self._hub.send_assignment(action.session)
             case interface.Dispatch():
@@ -342,6 +334,20 @@ class LeaderDriver:
                 self._hub.close(action.session, action.reason, action.final)
             case _:
                 assert_never(action)
+
+    def _send_grant(self, action: interface.SendToNode) -> None:
+        grant = action.message.lease_grant
+        node_id = self._hub.node_id(action.session)
+        grant.cache_digests.update(self._cache_digests(node_id))
+        grant.leader_unix_ms = self._clock.wall_ms()
+        if self._raft.state.time_ms >= grant.leader_unix_ms + CLOCK_STEP_MS_MIN:
+            grant.reached_unix_ms = self._raft.state.time_ms
+        self._usage.complete(grant, self._raft.state, node_id)
+        self._send(action)
+
+    def _send(self, action: interface.SendToNode) -> None:
+        action.message.leader_clock_us = self._clock_us()
+        self._hub.send(action.session, action.message)
 
     def _clock_us(self) -> int:
         return int(self._clock.monotonic() * 1e6)

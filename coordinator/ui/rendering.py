@@ -17,7 +17,7 @@ from coordinator.features.tasks.summary import AtLeast, describe_incomplete
 from coordinator.ui.period import RANGES_S
 
 _WORDS_BY_TONE = {
-    "good": "ok, healthy, active, succeeded, done, leader, safe",
+    "good": "ok, healthy, active, succeeded, done, leader, safe, connected",
     "busy": "running, starting, joining, draining, copying, handoff, removing, committed, in progress, busy",
     "warn": "warning, degraded, suspect, pending, paused, missed, expired, aborted, candidate, learner, held, "
     "waiting for memory",

@@ -108,9 +108,9 @@ class TaskTraits(_message.Message):
     is_refused_while_suspended: _builtins.bool
     """It is refused for a suspended user. Other tasks are accepted, and held until the user is resumed."""
     delivers_thread: _builtins.str
-    """The id of a thread. The write that stores a message, an approval or a failure in any user's thread with this id
-    also accepts this task, with the event's `position` and `event_id` as its arguments. For a turn that waits, it
-    gets the turn's id and a `notice` instead.
+    """The id of a thread. The write that stores a message, an approval, its answer or a failure in any user's thread with
+    this id also accepts this task, with the event's `position` and `event_id` as its arguments. For a turn that waits,
+    it gets the turn's id and a `notice` instead.
     """
     summarizes_threads: _builtins.bool
     """Its name is "summaries.TASK". The write that ends a turn of TASK whose history was too long also accepts this task,
@@ -159,13 +159,14 @@ class TaskDefinition(_message.Message):
     RESIDENT_MEMORY_MB_FIELD_NUMBER: _builtins.int
     TRAITS_FIELD_NUMBER: _builtins.int
     NOTICES_FIELD_NUMBER: _builtins.int
+    LOOP_FIELD_NUMBER: _builtins.int
     APP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that callers submit."""
     pool: _builtins.str
     """The pool that runs it."""
     priority: Global___TaskPriority.ValueType
-    """The default class."""
+    """The default class; unspecified means P2, and P5 for the runs of a recurring schedule."""
     serial: _builtins.bool
     """Run a user's serial tasks in this pool one at a time, in submission order. Requires a user."""
     attempts_max: _builtins.int
@@ -190,6 +191,8 @@ class TaskDefinition(_message.Message):
     """With `serial`: order its tasks within each thread. Those without a thread are not ordered."""
     resident_memory_mb: _builtins.int
     """Positive if the task runs a resident program, which needs this much memory. Only owners create such tasks."""
+    loop: _builtins.str
+    """A cron schedule. The leader keeps a job with these times that fans the task out. Empty for none."""
     app: _builtins.str
     """The application that registered it, as "module:attribute"."""
     @_builtins.property
@@ -220,11 +223,12 @@ class TaskDefinition(_message.Message):
         resident_memory_mb: _builtins.int = ...,
         traits: Global___TaskTraits | None = ...,
         notices: Global___TaskNotices | None = ...,
+        loop: _builtins.str = ...,
         app: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["notices", b"notices", "traits", b"traits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "mcp", b"mcp", "name", b"name", "notices", b"notices", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s", "traits", b"traits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "arguments_schema", b"arguments_schema", "attempts_max", b"attempts_max", "chat", b"chat", "cross_user", b"cross_user", "description", b"description", "is_serial_in_thread", b"is_serial_in_thread", "loop", b"loop", "mcp", b"mcp", "name", b"name", "notices", b"notices", "on_busy", b"on_busy", "pool", b"pool", "priority", b"priority", "resident_memory_mb", b"resident_memory_mb", "result_schema", b"result_schema", "serial", b"serial", "timeout_s", b"timeout_s", "traits", b"traits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -252,6 +252,7 @@ class Master(_message.Message):
     REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_MS_FIELD_NUMBER: _builtins.int
     IS_STANDBY_FIELD_NUMBER: _builtins.int
+    SYNC_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id, for example "m1"."""
     grpc_address: _builtins.str
@@ -302,6 +303,8 @@ class Master(_message.Message):
     """When an unreachable master announced a clean stop; 0 if it did not."""
     is_standby: _builtins.bool
     """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
+    sync_ms: _builtins.float
+    """The median time of the latest syncs of its log; 0 if there were too few in the last minute."""
     @_builtins.property
     def connected_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of its connected peers."""
@@ -340,10 +343,11 @@ class Master(_message.Message):
         rejected_per_s: _builtins.float = ...,
         stopped_unix_ms: _builtins.int = ...,
         is_standby: _builtins.bool = ...,
+        sync_ms: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "host_percent", b"host_percent", "http_address", b"http_address", "id", b"id", "is_standby", b"is_standby", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "host_percent", b"host_percent", "http_address", b"http_address", "id", b"id", "is_standby", b"is_standby", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "sync_ms", b"sync_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -91,6 +91,7 @@ class Command(_message.Message):
     SET_NODE_WEIGHT_FIELD_NUMBER: _builtins.int
     LEAVE_NODE_FIELD_NUMBER: _builtins.int
     REMOVE_NODE_FIELD_NUMBER: _builtins.int
+    SET_NODE_SLOW_FIELD_NUMBER: _builtins.int
     ASSIGN_SHARDS_FIELD_NUMBER: _builtins.int
     START_MOVE_FIELD_NUMBER: _builtins.int
     PROMOTE_REPLICA_FIELD_NUMBER: _builtins.int
@@ -118,6 +119,7 @@ class Command(_message.Message):
     ASSIGN_LAUNCH_FIELD_NUMBER: _builtins.int
     CANCEL_LAUNCH_FIELD_NUMBER: _builtins.int
     DECLINE_LAUNCH_FIELD_NUMBER: _builtins.int
+    RESET_WATERMARK_FIELD_NUMBER: _builtins.int
     CREATE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
     ENROL_NODE_FIELD_NUMBER: _builtins.int
@@ -203,6 +205,10 @@ class Command(_message.Message):
     @_builtins.property
     def remove_node(self) -> Global___RemoveNode:
         """Removes a worker that is DOWN or LEFT."""
+
+    @_builtins.property
+    def set_node_slow(self) -> Global___SetNodeSlow:
+        """Marks a worker as much slower than its peers, or clears the mark."""
 
     @_builtins.property
     def assign_shards(self) -> Global___AssignShards:
@@ -311,6 +317,10 @@ class Command(_message.Message):
     @_builtins.property
     def decline_launch(self) -> Global___DeclineLaunch:
         """Records that a worker declined an attempt."""
+
+    @_builtins.property
+    def reset_watermark(self) -> Global___ResetWatermark:
+        """Makes a job go on after the clock was set back."""
 
     @_builtins.property
     def create_join_token(self) -> _enrolment_types_pb2.CreateJoinToken:
@@ -442,6 +452,7 @@ class Command(_message.Message):
         set_node_weight: Global___SetNodeWeight | None = ...,
         leave_node: Global___LeaveNode | None = ...,
         remove_node: Global___RemoveNode | None = ...,
+        set_node_slow: Global___SetNodeSlow | None = ...,
         assign_shards: Global___AssignShards | None = ...,
         start_move: Global___StartMove | None = ...,
         promote_replica: Global___PromoteReplica | None = ...,
@@ -469,6 +480,7 @@ class Command(_message.Message):
         assign_launch: Global___AssignLaunch | None = ...,
         cancel_launch: Global___CancelLaunch | None = ...,
         decline_launch: Global___DeclineLaunch | None = ...,
+        reset_watermark: Global___ResetWatermark | None = ...,
         create_join_token: _enrolment_types_pb2.CreateJoinToken | None = ...,
         revoke_join_token: _enrolment_types_pb2.RevokeJoinToken | None = ...,
         enrol_node: _enrolment_types_pb2.Enrolment | None = ...,
@@ -498,11 +510,11 @@ class Command(_message.Message):
         set_members: Global___SetMembers | None = ...,
         set_cluster_version: Global___SetClusterVersion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "request_id", b"request_id", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "request_id", b"request_id", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "create_join_token", "revoke_join_token", "enrol_node", "revoke_certificates", "set_trust_bundle", "update_cluster_keys", "add_secrets_key", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "change_alert_rules", "update_alerts", "queue_notification", "record_delivery", "create_silence", "delete_silence", "register_app", "delete_definitions", "set_bottleneck", "remediate", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_members", "set_cluster_version"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "set_node_slow", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "reset_watermark", "create_join_token", "revoke_join_token", "enrol_node", "revoke_certificates", "set_trust_bundle", "update_cluster_keys", "add_secrets_key", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "change_alert_rules", "update_alerts", "queue_notification", "record_delivery", "create_silence", "delete_silence", "register_app", "delete_definitions", "set_bottleneck", "remediate", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_members", "set_cluster_version"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -992,6 +1004,40 @@ class SetNodeWeight(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetNodeWeight: _TypeAlias = SetNodeWeight  # noqa: Y015
+
+@_typing.final
+class SetNodeSlow(_message.Message):
+    """Marks a worker as much slower than its peers, or clears the mark. Refused while another worker has the mark."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    IS_SLOW_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The worker."""
+    incarnation: _builtins.str
+    """The process that was measured."""
+    is_slow: _builtins.bool
+    """Whether it is slow from now on."""
+    reason: _builtins.str
+    """Human-readable reason."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+        is_slow: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "is_slow", b"is_slow", "node_id", b"node_id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetNodeSlow: _TypeAlias = SetNodeSlow  # noqa: Y015
 
 @_typing.final
 class LeaveNode(_message.Message):
@@ -1486,7 +1532,7 @@ class ApplyJob(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     source: _builtins.str
-    """Where it came from: "config" or "api"."""
+    """Where it came from: "config", "api" or "app"."""
     @_builtins.property
     def spec(self) -> _types_pb2.CronJobSpec:
         """The definition."""
@@ -1664,6 +1710,36 @@ class CommitLaunch(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__closed_until_unix_ms) -> _WhichOneofReturnType__closed_until_unix_ms | None: ...
 
 Global___CommitLaunch: _TypeAlias = CommitLaunch  # noqa: Y015
+
+@_typing.final
+class ResetWatermark(_message.Message):
+    """Moves a job's `decided_until_unix_ms` back, or forward over times that it has passed before."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_ID_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CLOSED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    job_id: _builtins.str
+    """The job."""
+    until_unix_ms: _builtins.int
+    """The new watermark."""
+    closed_until_unix_ms: _builtins.int
+    """The time up to which the job's schedule was closed when the leader decided this. Refused if that has changed."""
+    def __init__(
+        self,
+        *,
+        job_id: _builtins.str = ...,
+        until_unix_ms: _builtins.int = ...,
+        closed_until_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_until_unix_ms", b"closed_until_unix_ms", "job_id", b"job_id", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResetWatermark: _TypeAlias = ResetWatermark  # noqa: Y015
 
 @_typing.final
 class RecordNoLaunch(_message.Message):

@@ -15,6 +15,7 @@ Each instance keeps one stream to each shard worker. It carries two protocols:
 from collections import abc as _abc
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import cluster_pb2 as _cluster_pb2
+from coordinator.api.v1 import connection_pb2 as _connection_pb2
 from coordinator.api.v1 import journal_pb2 as _journal_pb2
 from coordinator.api.v1 import resident_pb2 as _resident_pb2
 from coordinator.api.v1 import state_pb2 as _state_pb2
@@ -395,12 +396,15 @@ class AttemptWrite(_message.Message):
     THREAD_CHANGES_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
+    STARTS_REPLY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
     """Nothing waits for the ack, so it is stored with the task's next write, or within a second."""
     is_progress: _builtins.bool
     """It records a finished step."""
+    starts_reply: _builtins.bool
+    """`outputs` has the first token of a reply, so it does not wait for other output on its way to the readers."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Serialized JournalEntry messages for the step log. The owner does not parse them."""
@@ -462,10 +466,11 @@ class AttemptWrite(_message.Message):
         thread_changes: _abc.Iterable[Global___ThreadChange] | None = ...,
         lease: _resident_pb2.ResidentLease | None = ...,
         resident_usage: _thread_pb2.TurnUsage | None = ...,
+        starts_reply: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "starts_reply", b"starts_reply", "steps", b"steps", "thread_changes", b"thread_changes", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -626,6 +631,7 @@ class AttemptResult(_message.Message):
     RESIDENT_FIELD_NUMBER: _builtins.int
     BUDGET_RENEWS_UNIX_MS_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
+    CRASH_GROUP_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -660,6 +666,10 @@ class AttemptResult(_message.Message):
     def difference(self) -> _task_pb2.ReplayDifference:
         """Set with PAUSED. The owner adds the id."""
 
+    @_builtins.property
+    def crash_group(self) -> _journal_pb2.CrashGroup:
+        """Set with CRASHED if another task may be the cause: the group in which to retry it."""
+
     def __init__(
         self,
         *,
@@ -678,10 +688,11 @@ class AttemptResult(_message.Message):
         resident: _builtins.str = ...,
         budget_renews_unix_ms: _builtins.int = ...,
         difference: _task_pb2.ReplayDifference | None = ...,
+        crash_group: _journal_pb2.CrashGroup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "difference", b"difference", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "crash_group", b"crash_group", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -770,6 +781,10 @@ class AttemptRequest(_message.Message):
     LIST_THREADS_FIELD_NUMBER: _builtins.int
     SEARCH_THREADS_FIELD_NUMBER: _builtins.int
     READ_SECRET_FIELD_NUMBER: _builtins.int
+    READ_CONNECTION_FIELD_NUMBER: _builtins.int
+    WRITE_CONNECTION_FIELD_NUMBER: _builtins.int
+    READS_BROWSER_PROFILE_FIELD_NUMBER: _builtins.int
+    WRITE_BROWSER_PROFILE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Names the request within its attempt."""
     steps_after: _builtins.int
@@ -784,6 +799,10 @@ class AttemptRequest(_message.Message):
     """Fails with Refused if a commit of a task with this name was lately refused because the user is full."""
     read_secret: _builtins.str
     """Returns the user's secret with this name."""
+    read_connection: _builtins.str
+    """Returns the row of the user's connection with this name."""
+    reads_browser_profile: _builtins.bool
+    """Returns the user's browser profile."""
     @_builtins.property
     def read(self) -> _state_pb2.ReadRequest:
         """Reads the user's state."""
@@ -816,6 +835,14 @@ class AttemptRequest(_message.Message):
     def search_threads(self) -> _thread_pb2.ThreadSearch:
         """Searches them."""
 
+    @_builtins.property
+    def write_connection(self) -> _connection_pb2.ConnectionWrite:
+        """Replaces such a row."""
+
+    @_builtins.property
+    def write_browser_profile(self) -> Global___BrowserProfileWrite:
+        """Replaces it."""
+
     def __init__(
         self,
         *,
@@ -834,16 +861,74 @@ class AttemptRequest(_message.Message):
         list_threads: _thread_pb2.ThreadListRange | None = ...,
         search_threads: _thread_pb2.ThreadSearch | None = ...,
         read_secret: _builtins.str = ...,
+        read_connection: _builtins.str = ...,
+        write_connection: _connection_pb2.ConnectionWrite | None = ...,
+        reads_browser_profile: _builtins.bool = ...,
+        write_browser_profile: Global___BrowserProfileWrite | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "outputs_after", b"outputs_after", "read", b"read", "read_connection", b"read_connection", "read_secret", b"read_secret", "read_thread", b"read_thread", "reads_browser_profile", b"reads_browser_profile", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take", "write_browser_profile", b"write_browser_profile", "write_connection", b"write_connection"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "number", b"number", "outputs_after", b"outputs_after", "read", b"read", "read_secret", b"read_secret", "read_thread", b"read_thread", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "child", b"child", "is_withdrawn", b"is_withdrawn", "kind", b"kind", "list_threads", b"list_threads", "number", b"number", "outputs_after", b"outputs_after", "read", b"read", "read_connection", b"read_connection", "read_secret", b"read_secret", "read_thread", b"read_thread", "reads_browser_profile", b"reads_browser_profile", "result_of", b"result_of", "scan", b"scan", "search_threads", b"search_threads", "signal", b"signal", "steps_after", b"steps_after", "take", b"take", "write_browser_profile", b"write_browser_profile", "write_connection", b"write_connection"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["read", "scan", "steps_after", "outputs_after", "child", "signal", "result_of", "take", "is_withdrawn", "checks_room", "read_thread", "list_threads", "search_threads", "read_secret"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["read", "scan", "steps_after", "outputs_after", "child", "signal", "result_of", "take", "is_withdrawn", "checks_room", "read_thread", "list_threads", "search_threads", "read_secret", "read_connection", "write_connection", "reads_browser_profile", "write_browser_profile"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___AttemptRequest: _TypeAlias = AttemptRequest  # noqa: Y015
+
+@_typing.final
+class BrowserProfileRow(_message.Message):
+    """What an agent's browser keeps for a user, such as cookies. It is stored as a secret, and must never be logged."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    revision: _builtins.str
+    """Random, and new in each write. Empty if nothing is stored."""
+    content: _builtins.bytes
+    """Only the SDK reads it."""
+    def __init__(
+        self,
+        *,
+        revision: _builtins.str = ...,
+        content: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BrowserProfileRow: _TypeAlias = BrowserProfileRow  # noqa: Y015
+
+@_typing.final
+class BrowserProfileWrite(_message.Message):
+    """Replaces a browser profile, unless another write has come first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXPECTED_REVISION_FIELD_NUMBER: _builtins.int
+    ROW_FIELD_NUMBER: _builtins.int
+    expected_revision: _builtins.str
+    """The revision that the writer has read."""
+    @_builtins.property
+    def row(self) -> Global___BrowserProfileRow:
+        """The new row."""
+
+    def __init__(
+        self,
+        *,
+        expected_revision: _builtins.str = ...,
+        row: Global___BrowserProfileRow | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["row", b"row"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_revision", b"expected_revision", "row", b"row"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BrowserProfileWrite: _TypeAlias = BrowserProfileWrite  # noqa: Y015
 
 @_typing.final
 class ChildRequest(_message.Message):
@@ -1117,6 +1202,7 @@ class TaskAssignment(_message.Message):
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
     ISOLATE_FIELD_NUMBER: _builtins.int
+    CRASH_GROUP_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
@@ -1147,7 +1233,7 @@ class TaskAssignment(_message.Message):
     arguments: _builtins.str
     """A JSON object."""
     priority: _catalog_pb2.TaskPriority.ValueType
-    """The class."""
+    """The class in which it was dispatched. That may be the class of a more urgent task that waits for it."""
     pool: _builtins.str
     """The pool whose slot it needs."""
     timeout_s: _builtins.float
@@ -1195,6 +1281,10 @@ class TaskAssignment(_message.Message):
         """The caller's W3C trace context."""
 
     @_builtins.property
+    def crash_group(self) -> _journal_pb2.CrashGroup:
+        """See TaskRow. `isolate` overrides it."""
+
+    @_builtins.property
     def journal(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The steps and then the output, if they are small."""
 
@@ -1221,6 +1311,7 @@ class TaskAssignment(_message.Message):
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         submitted_unix_ms: _builtins.int = ...,
         isolate: _builtins.bool = ...,
+        crash_group: _journal_pb2.CrashGroup | None = ...,
         restarts: _builtins.int = ...,
         generation: _builtins.int = ...,
         grant: _builtins.bytes = ...,
@@ -1241,9 +1332,9 @@ class TaskAssignment(_message.Message):
         resident_attempt_id: _builtins.int = ...,
         is_additional: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["notice", b"notice"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "crash_group", b"crash_group", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1265,6 +1356,8 @@ class AttemptReply(_message.Message):
     THREAD_LIST_FIELD_NUMBER: _builtins.int
     THREAD_MATCHES_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    CONNECTION_FIELD_NUMBER: _builtins.int
+    BROWSER_PROFILE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The request."""
     secret: _builtins.str
@@ -1301,6 +1394,14 @@ class AttemptReply(_message.Message):
     def thread_matches(self) -> _thread_pb2.ThreadMatches:
         """For `search_threads`."""
 
+    @_builtins.property
+    def connection(self) -> _connection_pb2.ConnectionRow:
+        """For `read_connection`. It must never be logged."""
+
+    @_builtins.property
+    def browser_profile(self) -> Global___BrowserProfileRow:
+        """For `reads_browser_profile`."""
+
     def __init__(
         self,
         *,
@@ -1314,10 +1415,12 @@ class AttemptReply(_message.Message):
         thread_list: _thread_pb2.ThreadList | None = ...,
         thread_matches: _thread_pb2.ThreadMatches | None = ...,
         secret: _builtins.str = ...,
+        connection: _connection_pb2.ConnectionRow | None = ...,
+        browser_profile: Global___BrowserProfileRow | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "read", b"read", "scan", b"scan", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["browser_profile", b"browser_profile", "connection", b"connection", "error", b"error", "read", b"read", "scan", b"scan", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "error", b"error", "number", b"number", "read", b"read", "scan", b"scan", "secret", b"secret", "tasks", b"tasks", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["browser_profile", b"browser_profile", "connection", b"connection", "entries", b"entries", "error", b"error", "number", b"number", "read", b"read", "scan", b"scan", "secret", b"secret", "tasks", b"tasks", "thread_list", b"thread_list", "thread_matches", b"thread_matches", "thread_page", b"thread_page"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1394,7 +1497,7 @@ class Letter(_message.Message):
     only_user: _builtins.str
     """If set, the tasks of other users are reported as not found."""
     run_unix_ms: _builtins.int
-    """With `watch`: the sender's `run_unix_ms`. A child that failed before its parent was redriven is redriven too."""
+    """With `watch`: the sender's `run_unix_ms` if it has been redriven. A child that failed before is redriven too."""
     @_builtins.property
     def submission(self) -> _task_pb2.TaskSubmission:
         """Creates a child."""

@@ -33,6 +33,7 @@ class TaskRow(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     LINES_FIELD_NUMBER: _builtins.int
     LOG_BYTES_FIELD_NUMBER: _builtins.int
+    LOG_BYTES_SAVED_FIELD_NUMBER: _builtins.int
     HAS_RETRACTIONS_FIELD_NUMBER: _builtins.int
     HAS_COMMITTED_FIELD_NUMBER: _builtins.int
     HAS_RELATIVES_FIELD_NUMBER: _builtins.int
@@ -49,6 +50,7 @@ class TaskRow(_message.Message):
     TOLD_UNTIL_FIELD_NUMBER: _builtins.int
     CANCELS_CHILDREN_FIELD_NUMBER: _builtins.int
     TRAITS_FIELD_NUMBER: _builtins.int
+    CRASH_GROUP_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -60,7 +62,9 @@ class TaskRow(_message.Message):
     lines: _builtins.int
     """Entries in the line log."""
     log_bytes: _builtins.int
-    """Size of its arguments and logs."""
+    """Size of its arguments and logs, before compression."""
+    log_bytes_saved: _builtins.int
+    """How much less than that they take on disk."""
     has_retractions: _builtins.bool
     """Its output log has retractions."""
     has_committed: _builtins.bool
@@ -105,6 +109,10 @@ class TaskRow(_message.Message):
     def traits(self) -> _catalog_pb2.TaskTraits:
         """Those of its definition, when it was accepted."""
 
+    @_builtins.property
+    def crash_group(self) -> Global___CrashGroup:
+        """Set after a crash that another task may have caused, until the task suspends."""
+
     def __init__(
         self,
         *,
@@ -115,6 +123,7 @@ class TaskRow(_message.Message):
         steps: _builtins.int = ...,
         lines: _builtins.int = ...,
         log_bytes: _builtins.int = ...,
+        log_bytes_saved: _builtins.int = ...,
         has_retractions: _builtins.bool = ...,
         has_committed: _builtins.bool = ...,
         has_relatives: _builtins.bool = ...,
@@ -131,16 +140,43 @@ class TaskRow(_message.Message):
         told_until: _builtins.str | None = ...,
         cancels_children: _builtins.bool = ...,
         traits: _catalog_pb2.TaskTraits | None = ...,
+        crash_group: Global___CrashGroup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__told_until) -> _WhichOneofReturnType__told_until | None: ...
 
 Global___TaskRow: _TypeAlias = TaskRow  # noqa: Y015
+
+@_typing.final
+class CrashGroup(_message.Message):
+    """Some of the tasks that were in a handler process when it crashed. Their retries share a process with no other task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Unique in the cluster."""
+    size: _builtins.int
+    """The most tasks that it has. Each further crash makes a task's group smaller."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CrashGroup: _TypeAlias = CrashGroup  # noqa: Y015
 
 @_typing.final
 class Interruption(_message.Message):
@@ -223,6 +259,9 @@ class JournalBatch(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     ENTRIES_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
+    compressed: _builtins.bytes
+    """Instead of `entries`: a JournalBatch that has them, serialized and compressed with zlib."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Serialized JournalEntry messages, in order."""
@@ -231,10 +270,11 @@ class JournalBatch(_message.Message):
         self,
         *,
         entries: _abc.Iterable[_builtins.bytes] | None = ...,
+        compressed: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compressed", b"compressed", "entries", b"entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

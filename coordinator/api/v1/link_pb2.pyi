@@ -67,7 +67,7 @@ class RelayRequest(_message.Message):
     grpc_address: _builtins.str
     """The gRPC address of a shard worker."""
     is_peer_port: _builtins.bool
-    """Connects to that worker's peer port instead."""
+    """Connects to that worker's peer port instead. Only for workers."""
     data: _builtins.bytes
     """Bytes for the target."""
     def __init__(

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LinkServiceStub:
-    """Served by every shard worker to the other workers."""
+    """Served by every shard worker to the other workers. Clients may call Relay too."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +40,7 @@ class LinkServiceStub:
 
 @_typing.type_check_only
 class LinkServiceAsyncStub(LinkServiceStub):
-    """Served by every shard worker to the other workers."""
+    """Served by every shard worker to the other workers. Clients may call Relay too."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetPeerAddress: _aio.UnaryUnaryMultiCallable[_link_pb2.GetPeerAddressRequest, _link_pb2.GetPeerAddressResponse]  # type: ignore[assignment]
@@ -49,7 +49,7 @@ class LinkServiceAsyncStub(LinkServiceStub):
     """Carries one TCP connection to another shard worker, for a caller that cannot reach it directly."""
 
 class LinkServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every shard worker to the other workers."""
+    """Served by every shard worker to the other workers. Clients may call Relay too."""
 
     @_abc_1.abstractmethod
     def GetPeerAddress(

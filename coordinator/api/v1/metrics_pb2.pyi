@@ -739,7 +739,7 @@ class PlanCapacityResponse(_message.Message):
     GROWTH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def model(self) -> Global___CapacityPlan:
-        """From the planning model."""
+        """From a fixed model for heavy agents, with 5 users per instance. One that mostly waits for a model needs far less."""
 
     @_builtins.property
     def measured(self) -> Global___CapacityPlan:
@@ -747,7 +747,7 @@ class PlanCapacityResponse(_message.Message):
 
     @_builtins.property
     def growth(self) -> _containers.RepeatedCompositeFieldContainer[Global___CapacityPlan]:
-        """The standard growth projection, which does not depend on the request."""
+        """The growth projection of the same model, which does not depend on the request."""
 
     def __init__(
         self,

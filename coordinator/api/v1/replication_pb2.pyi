@@ -512,25 +512,29 @@ Global___CopyChunk: _TypeAlias = CopyChunk  # noqa: Y015
 
 @_typing.final
 class CopyAcknowledge(_message.Message):
-    """A chunk is on disk."""
+    """A chunk is on disk, or the first one is waiting."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     CURSOR_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    IS_CLEARING_FIELD_NUMBER: _builtins.int
     cursor: _builtins.bytes
     """`next_cursor` of the chunk."""
     is_complete: _builtins.bool
     """True when the copy is complete."""
+    is_clearing: _builtins.bool
+    """True, without a cursor, while the first chunk waits for the replica's earlier copy to be set aside and cleared."""
     def __init__(
         self,
         *,
         cursor: _builtins.bytes = ...,
         is_complete: _builtins.bool = ...,
+        is_clearing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "is_complete", b"is_complete"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "is_clearing", b"is_clearing", "is_complete", b"is_complete"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

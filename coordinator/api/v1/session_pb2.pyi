@@ -117,6 +117,7 @@ class OpenRequest(_message.Message):
     LAUNCH_REPORT_FIELD_NUMBER: _builtins.int
     GOODBYE_FIELD_NUMBER: _builtins.int
     SHARD_STATS_FIELD_NUMBER: _builtins.int
+    LAUNCH_REPORTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
         """Identifies the worker."""
@@ -131,7 +132,7 @@ class OpenRequest(_message.Message):
 
     @_builtins.property
     def launch_report(self) -> Global___LaunchReport:
-        """A launch status change."""
+        """A launch status change. Many of these would delay a heartbeat, so workers send `launch_reports`."""
 
     @_builtins.property
     def goodbye(self) -> Global___Goodbye:
@@ -140,6 +141,10 @@ class OpenRequest(_message.Message):
     @_builtins.property
     def shard_stats(self) -> Global___ShardStatsReport:
         """Statistics of the worker's primary shards, sent every few seconds."""
+
+    @_builtins.property
+    def launch_reports(self) -> Global___LaunchReports:
+        """Several launch status changes. The leader answers with `launch_reports_read`."""
 
     def __init__(
         self,
@@ -150,16 +155,41 @@ class OpenRequest(_message.Message):
         launch_report: Global___LaunchReport | None = ...,
         goodbye: Global___Goodbye | None = ...,
         shard_stats: Global___ShardStatsReport | None = ...,
+        launch_reports: Global___LaunchReports | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "launch_reports", b"launch_reports", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "launch_reports", b"launch_reports", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "replica_reports", "launch_report", "goodbye", "shard_stats"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "replica_reports", "launch_report", "goodbye", "shard_stats", "launch_reports"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
 Global___OpenRequest: _TypeAlias = OpenRequest  # noqa: Y015
+
+@_typing.final
+class LaunchReports(_message.Message):
+    """Launch reports that share a message, so that a heartbeat never waits behind many."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPORTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaunchReport]:
+        """Oldest first."""
+
+    def __init__(
+        self,
+        *,
+        reports: _abc.Iterable[Global___LaunchReport] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reports", b"reports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LaunchReports: _TypeAlias = LaunchReports  # noqa: Y015
 
 @_typing.final
 class OpenResponse(_message.Message):
@@ -177,9 +207,12 @@ class OpenResponse(_message.Message):
     LAUNCH_STOP_FIELD_NUMBER: _builtins.int
     COPY_DECISIONS_FIELD_NUMBER: _builtins.int
     SHARD_MAP_DIGEST_FIELD_NUMBER: _builtins.int
+    LAUNCH_REPORTS_READ_FIELD_NUMBER: _builtins.int
     LEADER_CLOCK_US_FIELD_NUMBER: _builtins.int
     shard_map_digest: _builtins.bytes
     """Tells a stateless worker about a failover, ahead of its next lease grant. See LeaseGrant.cache_digests."""
+    launch_reports_read: _builtins.bool
+    """The leader has read a LaunchReports message, so the worker may send the next. This acknowledges no report."""
     leader_clock_us: _builtins.int
     """The leader's monotonic clock at the time of the decision, in microseconds; 0 if unset. Only differences within one
     session are meaningful.
@@ -233,13 +266,14 @@ class OpenResponse(_message.Message):
         launch_stop: Global___LaunchStop | None = ...,
         copy_decisions: Global___CopyDecisions | None = ...,
         shard_map_digest: _builtins.bytes = ...,
+        launch_reports_read: _builtins.bool = ...,
         leader_clock_us: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_reports_read", b"launch_reports_read", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_reports_read", b"launch_reports_read", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "shard_map_digest", b"shard_map_digest", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_dispatch", "launch_report_ack", "farewell", "launch_stop", "copy_decisions", "shard_map_digest"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_dispatch", "launch_report_ack", "farewell", "launch_stop", "copy_decisions", "shard_map_digest", "launch_reports_read"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -495,6 +529,26 @@ class NodeMetrics(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class RoundTripsMsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CPU_PERCENT_FIELD_NUMBER: _builtins.int
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     DISK_PERCENT_FIELD_NUMBER: _builtins.int
@@ -525,6 +579,9 @@ class NodeMetrics(_message.Message):
     UNSERVED_MS_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
     APP_ERROR_FIELD_NUMBER: _builtins.int
+    SYNC_MS_FIELD_NUMBER: _builtins.int
+    ROUND_TRIPS_MS_FIELD_NUMBER: _builtins.int
+    PROBE_LATENESS_MS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -571,6 +628,10 @@ class NodeMetrics(_message.Message):
     """host:port at which the other workers reach it; empty for a stateless instance."""
     app_error: _builtins.str
     """Why its app cannot start; empty if it can. It may quote a secret, so ListNodes omits it."""
+    sync_ms: _builtins.float
+    """The median time of its latest probes of its disk, each one write and sync; 0 if unknown."""
+    probe_lateness_ms: _builtins.float
+    """The longest delay of its timers during those probes, if any was slow. A busy process measures long times too."""
     @_builtins.property
     def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What the worker cannot deny to its handlers, cron jobs and sandboxes, and why."""
@@ -598,6 +659,10 @@ class NodeMetrics(_message.Message):
     @_builtins.property
     def relayed_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of the ones that it reaches only through another."""
+
+    @_builtins.property
+    def round_trips_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The median time of its latest round trips to other shard workers, by their gRPC address."""
 
     def __init__(
         self,
@@ -632,10 +697,13 @@ class NodeMetrics(_message.Message):
         unserved_ms: _builtins.int = ...,
         peer_address: _builtins.str = ...,
         app_error: _builtins.str = ...,
+        sync_ms: _builtins.float = ...,
+        round_trips_ms: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        probe_lateness_ms: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -693,12 +761,18 @@ class LeaseGrant(_message.Message):
     OTHERS_USAGE_FIELD_NUMBER: _builtins.int
     SUSPECTS_FIELD_NUMBER: _builtins.int
     SLOWDOWN_FIELD_NUMBER: _builtins.int
+    REACHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_SLOW_FIELD_NUMBER: _builtins.int
     heartbeat_sequence: _builtins.int
     """The heartbeat that this answers."""
     leader_unix_ms: _builtins.int
     """The leader's wall clock when it sent the grant. Workers measure the durations of tasks by it."""
     slowdown: _builtins.float
     """The leader's own slowdown, as in NodeMetrics; 0 unless it is above 1. The worker waits that much longer for it."""
+    reached_unix_ms: _builtins.int
+    """The time of the leader's log, if that is ahead of its wall clock because the clock was set back; otherwise 0."""
+    is_slow: _builtins.bool
+    """The worker is out of the in-sync sets for being slow, and must keep probing its disk and links."""
     @_builtins.property
     def cache_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """The current digests of the data that workers cache, by name. A worker does not poll for data that it already has."""
@@ -722,10 +796,12 @@ class LeaseGrant(_message.Message):
         others_usage: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         suspects: _abc.Iterable[_builtins.str] | None = ...,
         slowdown: _builtins.float = ...,
+        reached_unix_ms: _builtins.int = ...,
+        is_slow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence", "leader_unix_ms", b"leader_unix_ms", "others_usage", b"others_usage", "slowdown", b"slowdown", "suspects", b"suspects"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cache_digests", b"cache_digests", "heartbeat_sequence", b"heartbeat_sequence", "is_slow", b"is_slow", "leader_unix_ms", b"leader_unix_ms", "others_usage", b"others_usage", "reached_unix_ms", b"reached_unix_ms", "slowdown", b"slowdown", "suspects", b"suspects"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -982,6 +1058,7 @@ class ShardStats(_message.Message):
     FULLEST_USER_FIELD_NUMBER: _builtins.int
     FULLEST_USER_PERCENT_FIELD_NUMBER: _builtins.int
     DOMINANT_USER_FIELD_NUMBER: _builtins.int
+    LOOPS_WITHOUT_JOB_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -1010,6 +1087,10 @@ class ShardStats(_message.Message):
     """How much of the limit that user has used."""
     dominant_user: _builtins.str
     """The user who has more than half of the bytes of a shard above 128 MiB, if there is one."""
+    @_builtins.property
+    def loops_without_job(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks of the loops that its users have enabled, and whose cron job is missing or paused."""
+
     def __init__(
         self,
         *,
@@ -1026,10 +1107,11 @@ class ShardStats(_message.Message):
         fullest_user: _builtins.str = ...,
         fullest_user_percent: _builtins.int = ...,
         dominant_user: _builtins.str = ...,
+        loops_without_job: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "dominant_user", b"dominant_user", "fullest_user", b"fullest_user", "fullest_user_percent", b"fullest_user_percent", "last_sequence", b"last_sequence", "loops_without_job", b"loops_without_job", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users", "users_near_limit", b"users_near_limit"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

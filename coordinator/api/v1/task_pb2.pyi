@@ -6,6 +6,7 @@ Tasks: submission, results and inspection. Arguments, results and output are JSO
 from collections import abc as _abc
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import cluster_pb2 as _cluster_pb2
+from coordinator.api.v1 import connection_pb2 as _connection_pb2
 from coordinator.api.v1 import resident_pb2 as _resident_pb2
 from coordinator.api.v1 import thread_pb2 as _thread_pb2
 from google.protobuf import descriptor as _descriptor
@@ -94,7 +95,7 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     ATTEMPT_OUTCOME_RELEASED: _AttemptOutcome.ValueType  # 7
     """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
-    """The handler process died or was killed. Retried in a process of its own."""
+    """The handler process died or was killed. Retried. It uses up an attempt only if the task ran alone."""
     ATTEMPT_OUTCOME_SUSPENDED: _AttemptOutcome.ValueType  # 600
     """The handler left memory during a long wait. Uses up no attempt."""
     ATTEMPT_OUTCOME_INTERRUPTED: _AttemptOutcome.ValueType  # 640
@@ -124,7 +125,7 @@ ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome.ValueType  # 6
 ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
-"""The handler process died or was killed. Retried in a process of its own."""
+"""The handler process died or was killed. Retried. It uses up an attempt only if the task ran alone."""
 ATTEMPT_OUTCOME_SUSPENDED: AttemptOutcome.ValueType  # 600
 """The handler left memory during a long wait. Uses up no attempt."""
 ATTEMPT_OUTCOME_INTERRUPTED: AttemptOutcome.ValueType  # 640
@@ -652,10 +653,13 @@ class TaskQuestion(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     PROMPT_FIELD_NUMBER: _builtins.int
+    TAKES_CODE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Tells it from the task's other waits, also from those for the same signals."""
     prompt: _builtins.str
     """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
+    takes_code: _builtins.bool
+    """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any one of these signals answers it."""
@@ -666,10 +670,11 @@ class TaskQuestion(_message.Message):
         id: _builtins.str = ...,
         signals: _abc.Iterable[_builtins.str] | None = ...,
         prompt: _builtins.str = ...,
+        takes_code: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "prompt", b"prompt", "signals", b"signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1241,7 +1246,7 @@ class Task(_message.Message):
     restarts: _builtins.int
     """Those of them after which it kept its place, to take the newer message."""
     isolate: _builtins.bool
-    """An attempt has crashed or asked for it, so each further one runs alone in a handler process."""
+    """It is suspected of a crash, or has asked for it, so each further attempt runs alone in a handler process."""
     schedule: _builtins.str
     """See TaskSubmission."""
     started_unix_ms: _builtins.int
@@ -2508,6 +2513,7 @@ class UpdateThreadRequest(_message.Message):
     CREDENTIAL_FIELD_NUMBER: _builtins.int
     TITLE_FIELD_NUMBER: _builtins.int
     REWIND_FIELD_NUMBER: _builtins.int
+    HEARD_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
@@ -2527,6 +2533,10 @@ class UpdateThreadRequest(_message.Message):
     def rewind(self) -> _thread_pb2.ThreadRewind:
         """Fails with FAILED_PRECONDITION if the turn is superseded, the caller is out of date, or a resident has answered."""
 
+    @_builtins.property
+    def heard(self) -> _thread_pb2.ThreadHeard:
+        """Appends a "heard" event, unless its turn is superseded."""
+
     def __init__(
         self,
         *,
@@ -2536,13 +2546,14 @@ class UpdateThreadRequest(_message.Message):
         credential: Global___TaskCredential | None = ...,
         title: _builtins.str = ...,
         rewind: _thread_pb2.ThreadRewind | None = ...,
+        heard: _thread_pb2.ThreadHeard | None = ...,
         id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "rewind", b"rewind", "title", b"title"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "heard", b"heard", "rewind", b"rewind", "title", b"title"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "id", b"id", "is_routed", b"is_routed", "rewind", b"rewind", "thread", b"thread", "title", b"title", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "credential", b"credential", "heard", b"heard", "id", b"id", "is_routed", b"is_routed", "rewind", b"rewind", "thread", b"thread", "title", b"title", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["title", "rewind"]  # noqa: Y015
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["title", "rewind", "heard"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
@@ -2876,6 +2887,192 @@ class DeleteSecretResponse(_message.Message):
 Global___DeleteSecretResponse: _TypeAlias = DeleteSecretResponse  # noqa: Y015
 
 @_typing.final
+class ListConnectionsRequest(_message.Message):
+    """Names a user."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListConnectionsRequest: _TypeAlias = ListConnectionsRequest  # noqa: Y015
+
+@_typing.final
+class ListConnectionsResponse(_message.Message):
+    """All connections of a user."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def connections(self) -> _containers.RepeatedCompositeFieldContainer[_connection_pb2.ConnectionInfo]:
+        """Ordered by name."""
+
+    def __init__(
+        self,
+        *,
+        connections: _abc.Iterable[_connection_pb2.ConnectionInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connections", b"connections"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListConnectionsResponse: _TypeAlias = ListConnectionsResponse  # noqa: Y015
+
+@_typing.final
+class DeleteConnectionRequest(_message.Message):
+    """Deletes a connection."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    name: _builtins.str
+    """The connection's name."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "name", b"name", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteConnectionRequest: _TypeAlias = DeleteConnectionRequest  # noqa: Y015
+
+@_typing.final
+class DeleteConnectionResponse(_message.Message):
+    """The connection does not exist now."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVOCATION_PROBLEM_FIELD_NUMBER: _builtins.int
+    revocation_problem: _builtins.str
+    """Why the service has not revoked the grant, if that has failed."""
+    def __init__(
+        self,
+        *,
+        revocation_problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revocation_problem", b"revocation_problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteConnectionResponse: _TypeAlias = DeleteConnectionResponse  # noqa: Y015
+
+@_typing.final
+class ReceiveAuthorizationRequest(_message.Message):
+    """The request of a browser that a service has sent back."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATE_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    """The `state` parameter. It starts with the id of a turn, whose owner this call is for."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    name: _builtins.str
+    """The connection's name."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    @_builtins.property
+    def response(self) -> _connection_pb2.AuthorizationResponse:
+        """The other parameters."""
+
+    def __init__(
+        self,
+        *,
+        state: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+        name: _builtins.str = ...,
+        response: _connection_pb2.AuthorizationResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "response", b"response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "name", b"name", "response", b"response", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiveAuthorizationRequest: _TypeAlias = ReceiveAuthorizationRequest  # noqa: Y015
+
+@_typing.final
+class ReceiveAuthorizationResponse(_message.Message):
+    """The response is stored with its link."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    LINK_ID_FIELD_NUMBER: _builtins.int
+    CONFIRMATION_CODE_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The link's user."""
+    link_id: _builtins.str
+    """The link's id."""
+    confirmation_code: _builtins.str
+    """The code to show to that browser, and to nobody else."""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        link_id: _builtins.str = ...,
+        confirmation_code: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmation_code", b"confirmation_code", "link_id", b"link_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReceiveAuthorizationResponse: _TypeAlias = ReceiveAuthorizationResponse  # noqa: Y015
+
+@_typing.final
 class ResolveDeadLettersRequest(_message.Message):
     """Selects dead letters. Set either `ids` or `all`."""
 
@@ -2911,7 +3108,9 @@ class ResolveDeadLettersRequest(_message.Message):
     by a model call is refused, after the others have been handled.
     """
     difference_id: _builtins.str
-    """With `all` and `keep_replies`, which need it: only the tasks that are paused with this ReplayDifference."""
+    """With `all` and `keep_replies`, which need it: the tasks that are paused with this ReplayDifference, and the waiting
+    tasks of the same name, which may meet it when they wake.
+    """
     @_builtins.property
     def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """These tasks. Those that are not dead letters, expired or paused are skipped."""

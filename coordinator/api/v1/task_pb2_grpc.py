@@ -137,6 +137,21 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
                 _registered_method=True)
+        self.ListConnections = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/ListConnections',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsResponse.FromString,
+                _registered_method=True)
+        self.DeleteConnection = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/DeleteConnection',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionResponse.FromString,
+                _registered_method=True)
+        self.ReceiveAuthorization = channel.unary_unary(
+                '/coordinator.api.v1.TaskService/ReceiveAuthorization',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationResponse.FromString,
+                _registered_method=True)
         self.ListResidents = channel.unary_unary(
                 '/coordinator.api.v1.TaskService/ListResidents',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListResidentsRequest.SerializeToString,
@@ -304,6 +319,28 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListConnections(self, request, context):
+        """Returns a user's connections. No method returns their tokens.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteConnection(self, request, context):
+        """Deletes a connection, if it exists, and revokes its grant at the service.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReceiveAuthorization(self, request, context):
+        """For gateways: stores what a browser has brought back from a service. Fails with FAILED_PRECONDITION for a state
+        that is wrong, used or too old.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListResidents(self, request, context):
         """Lists the resident programs that have run, or are about to.
         """
@@ -429,6 +466,21 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.ReencryptSecrets,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.SerializeToString,
+            ),
+            'ListConnections': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListConnections,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsResponse.SerializeToString,
+            ),
+            'DeleteConnection': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteConnection,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionResponse.SerializeToString,
+            ),
+            'ReceiveAuthorization': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReceiveAuthorization,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationResponse.SerializeToString,
             ),
             'ListResidents': grpc.unary_unary_rpc_method_handler(
                     servicer.ListResidents,
@@ -972,6 +1024,87 @@ class TaskService:
             '/coordinator.api.v1.TaskService/ReencryptSecrets',
             coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.ReencryptSecretsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListConnections(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/ListConnections',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ListConnectionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteConnection(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/DeleteConnection',
+            coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.DeleteConnectionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReceiveAuthorization(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.TaskService/ReceiveAuthorization',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReceiveAuthorizationResponse.FromString,
             options,
             channel_credentials,
             insecure,

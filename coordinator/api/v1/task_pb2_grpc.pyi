@@ -81,6 +81,14 @@ class TaskServiceStub:
     """Deletes a secret, if it exists."""
     ReencryptSecrets: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReencryptSecretsRequest, _task_pb2.ReencryptSecretsResponse]
     """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
+    ListConnections: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListConnectionsRequest, _task_pb2.ListConnectionsResponse]
+    """Returns a user's connections. No method returns their tokens."""
+    DeleteConnection: _grpc.UnaryUnaryMultiCallable[_task_pb2.DeleteConnectionRequest, _task_pb2.DeleteConnectionResponse]
+    """Deletes a connection, if it exists, and revokes its grant at the service."""
+    ReceiveAuthorization: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReceiveAuthorizationRequest, _task_pb2.ReceiveAuthorizationResponse]
+    """For gateways: stores what a browser has brought back from a service. Fails with FAILED_PRECONDITION for a state
+    that is wrong, used or too old.
+    """
     ListResidents: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListResidentsRequest, _task_pb2.ListResidentsResponse]
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _grpc.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]
@@ -143,6 +151,14 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Deletes a secret, if it exists."""
     ReencryptSecrets: _aio.UnaryUnaryMultiCallable[_task_pb2.ReencryptSecretsRequest, _task_pb2.ReencryptSecretsResponse]  # type: ignore[assignment]
     """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
+    ListConnections: _aio.UnaryUnaryMultiCallable[_task_pb2.ListConnectionsRequest, _task_pb2.ListConnectionsResponse]  # type: ignore[assignment]
+    """Returns a user's connections. No method returns their tokens."""
+    DeleteConnection: _aio.UnaryUnaryMultiCallable[_task_pb2.DeleteConnectionRequest, _task_pb2.DeleteConnectionResponse]  # type: ignore[assignment]
+    """Deletes a connection, if it exists, and revokes its grant at the service."""
+    ReceiveAuthorization: _aio.UnaryUnaryMultiCallable[_task_pb2.ReceiveAuthorizationRequest, _task_pb2.ReceiveAuthorizationResponse]  # type: ignore[assignment]
+    """For gateways: stores what a browser has brought back from a service. Fails with FAILED_PRECONDITION for a state
+    that is wrong, used or too old.
+    """
     ListResidents: _aio.UnaryUnaryMultiCallable[_task_pb2.ListResidentsRequest, _task_pb2.ListResidentsResponse]  # type: ignore[assignment]
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _aio.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]  # type: ignore[assignment]
@@ -316,6 +332,32 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.ReencryptSecretsResponse, _abc.Awaitable[_task_pb2.ReencryptSecretsResponse]]:
         """Encrypts the secrets in this worker's shards with the newest key. Idempotent."""
+
+    @_abc_1.abstractmethod
+    def ListConnections(
+        self,
+        request: _task_pb2.ListConnectionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ListConnectionsResponse, _abc.Awaitable[_task_pb2.ListConnectionsResponse]]:
+        """Returns a user's connections. No method returns their tokens."""
+
+    @_abc_1.abstractmethod
+    def DeleteConnection(
+        self,
+        request: _task_pb2.DeleteConnectionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.DeleteConnectionResponse, _abc.Awaitable[_task_pb2.DeleteConnectionResponse]]:
+        """Deletes a connection, if it exists, and revokes its grant at the service."""
+
+    @_abc_1.abstractmethod
+    def ReceiveAuthorization(
+        self,
+        request: _task_pb2.ReceiveAuthorizationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ReceiveAuthorizationResponse, _abc.Awaitable[_task_pb2.ReceiveAuthorizationResponse]]:
+        """For gateways: stores what a browser has brought back from a service. Fails with FAILED_PRECONDITION for a state
+        that is wrong, used or too old.
+        """
 
     @_abc_1.abstractmethod
     def ListResidents(

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/thread.proto\x12\x12\x63oordinator.api.v1\"\xd9\x05\n\x0bThreadEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04turn\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0c\n\x04text\x18\x06 \x01(\t\x12\x11\n\treasoning\x18\x07 \x01(\t\x12\x30\n\ntool_calls\x18\x08 \x03(\x0b\x32\x1c.coordinator.api.v1.ToolCall\x12\x14\n\x0ctool_call_id\x18\t \x01(\t\x12\x10\n\x08is_error\x18\n \x01(\x08\x12\x33\n\x0b\x61ttachments\x18\x0b \x03(\x0b\x32\x1e.coordinator.api.v1.Attachment\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\r \x01(\t\x12\r\n\x05value\x18\x0e \x01(\t\x12\x0e\n\x06sender\x18\x0f \x01(\t\x12\r\n\x05state\x18\x10 \x01(\t\x12\x12\n\nerror_code\x18\x11 \x01(\t\x12\r\n\x05taker\x18\x12 \x01(\t\x12\x10\n\x08is_reset\x18\x13 \x01(\x08\x12\x16\n\x0ewaiting_reason\x18< \x01(\t\x12\x15\n\rfinish_reason\x18\x1e \x01(\t\x12\x15\n\rturn_position\x18( \x01(\r\x12\x15\n\rsuperseded_by\x18) \x01(\r\x12.\n\x06\x63overs\x18* \x01(\x0b\x32\x1e.coordinator.api.v1.ThreadSpan\x12\x18\n\x10previous_summary\x18+ \x01(\r\x12\x12\n\ntool_names\x18, \x03(\t\x12\x14\n\x0cis_withdrawn\x18- \x01(\x08\x12\x19\n\x11outlasts_messages\x18. \x01(\x08\x12\x19\n\x11is_front_end_call\x18\x46 \x01(\x08\x12\x12\n\nelapsed_ms\x18\x32 \x01(\x03\x12,\n\x05usage\x18\x33 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\"\\\n\tTurnUsage\x12\x0e\n\x06tokens\x18\x01 \x01(\x01\x12\x15\n\routput_tokens\x18\x02 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x03 \x01(\x01\x12\x16\n\x0eunpriced_calls\x18\x04 \x01(\x04\"6\n\nThreadSpan\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\r\"N\n\x0cThreadRewind\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x11\n\x04seen\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08is_reset\x18\x03 \x01(\x08\x42\x07\n\x05_seen\"7\n\x08ToolCall\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\"R\n\nAttachment\x12\x12\n\nmedia_type\x18\x01 \x01(\t\x12\x10\n\x08\x66ilename\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\"\x9d\x02\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x0c\n\x04task\x18\x03 \x01(\t\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0fupdated_unix_ms\x18\x05 \x01(\x03\x12\x0e\n\x06length\x18\x06 \x01(\r\x12+\n\x05turns\x18\x07 \x03(\x0b\x32\x1c.coordinator.api.v1.OpenTurn\x12\x14\n\x0clast_summary\x18\x08 \x01(\r\x12\x13\n\x0blast_rewind\x18\t \x01(\r\x12\x12\n\nlast_reset\x18\n \x01(\r\x12\x13\n\x0blast_posted\x18\x0b \x01(\r\x12\x11\n\tlast_turn\x18\x0c \x01(\r\x12\x14\n\x0chas_resident\x18\r \x01(\x08\"y\n\x08OpenTurn\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\r\n\x05taker\x18\x04 \x01(\t\x12\x14\n\x0cneeds_answer\x18\x05 \x01(\x08\x12\x15\n\rsuperseded_by\x18\x06 \x01(\r\"\x88\x01\n\x0bThreadRange\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\x12\n\x05\x61\x66ter\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04view\x18\x05 \x01(\t\x12\r\n\x05\x61s_of\x18\x06 \x01(\r\x12\x0f\n\x07summary\x18\x07 \x01(\rB\x08\n\x06_after\"\xe1\x01\n\nThreadPage\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x32\n\tapprovals\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x30\n\x07summary\x18\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x10\n\x08has_more\x18\x05 \x01(\x08\"K\n\x0cThreadSearch\x12\r\n\x05query\x18\x01 \x01(\t\x12\x0e\n\x06thread\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\"n\n\x0bThreadMatch\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0f\n\x07\x65xcerpt\x18\x06 \x01(\t\"O\n\rThreadMatches\x12\x30\n\x07matches\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadMatch\x12\x0c\n\x04next\x18\x02 \x01(\t\"/\n\x0fThreadListRange\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"G\n\nThreadList\x12+\n\x07threads\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Thread\x12\x0c\n\x04next\x18\x02 \x01(\t\"\xec\x01\n\tThreadRow\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12*\n\x05turns\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.TurnRow\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x18\n\x10updated_sequence\x18\x04 \x01(\x04\x12\x13\n\x0bis_deleting\x18\x05 \x01(\x08\x12\x16\n\x0etitle_position\x18\x06 \x01(\r\x12\x14\n\x0csummary_task\x18\x07 \x01(\t\x12\x18\n\x10summary_failures\x18\x08 \x01(\r\"=\n\nRewindsRow\x12/\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\"\x84\x04\n\x07TurnRow\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x14\n\x0clast_message\x18\x03 \x01(\r\x12\x16\n\x0estored_outputs\x18\x04 \x01(\r\x12\x14\n\x0cstored_chars\x18\x05 \x01(\x04\x12=\n\tapprovals\x18\x06 \x03(\x0b\x32*.coordinator.api.v1.TurnRow.ApprovalsEntry\x12H\n\x0funtaken_answers\x18\x46 \x03(\x0b\x32/.coordinator.api.v1.TurnRow.UntakenAnswersEntry\x12\x15\n\rsuperseded_by\x18\x14 \x01(\r\x12\x14\n\x0cis_withdrawn\x18\x15 \x01(\x08\x12\x12\n\nopen_calls\x18\x16 \x03(\t\x12\x19\n\x11summary_arguments\x18\x17 \x01(\t\x12\x12\n\nhas_notice\x18< \x01(\x08\x12\x35\n\x0eresident_usage\x18\x32 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\x1a\x30\n\x0e\x41pprovalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x35\n\x13UntakenAnswersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"+\n\x0cThreadTotals\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/thread.proto\x12\x12\x63oordinator.api.v1\"\x80\x06\n\x0bThreadEvent\x12\x0c\n\x04type\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\n\n\x02id\x18\x03 \x01(\t\x12\x0c\n\x04turn\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0c\n\x04text\x18\x06 \x01(\t\x12\x11\n\treasoning\x18\x07 \x01(\t\x12\x30\n\ntool_calls\x18\x08 \x03(\x0b\x32\x1c.coordinator.api.v1.ToolCall\x12\x14\n\x0ctool_call_id\x18\t \x01(\t\x12\x10\n\x08is_error\x18\n \x01(\x08\x12\x33\n\x0b\x61ttachments\x18\x0b \x03(\x0b\x32\x1e.coordinator.api.v1.Attachment\x12\x0e\n\x06signal\x18\x0c \x01(\t\x12\x13\n\x0b\x61pproval_id\x18\r \x01(\t\x12\r\n\x05value\x18\x0e \x01(\t\x12\x0e\n\x06sender\x18\x0f \x01(\t\x12\r\n\x05state\x18\x10 \x01(\t\x12\x12\n\nerror_code\x18\x11 \x01(\t\x12\r\n\x05taker\x18\x12 \x01(\t\x12\x10\n\x08is_reset\x18\x13 \x01(\x08\x12\x16\n\x0ewaiting_reason\x18< \x01(\t\x12\x15\n\rfinish_reason\x18\x1e \x01(\t\x12\x15\n\rturn_position\x18( \x01(\r\x12\x15\n\rsuperseded_by\x18) \x01(\r\x12.\n\x06\x63overs\x18* \x01(\x0b\x32\x1e.coordinator.api.v1.ThreadSpan\x12\x18\n\x10previous_summary\x18+ \x01(\r\x12\x12\n\ntool_names\x18, \x03(\t\x12\x14\n\x0cis_withdrawn\x18- \x01(\x08\x12\x19\n\x11outlasts_messages\x18. \x01(\x08\x12\x19\n\x11is_front_end_call\x18\x46 \x01(\x08\x12\x12\n\ntakes_code\x18Z \x01(\x08\x12\x11\n\tis_notice\x18n \x01(\x08\x12\x12\n\nelapsed_ms\x18\x32 \x01(\x03\x12,\n\x05usage\x18\x33 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\"\\\n\tTurnUsage\x12\x0e\n\x06tokens\x18\x01 \x01(\x01\x12\x15\n\routput_tokens\x18\x02 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x03 \x01(\x01\x12\x16\n\x0eunpriced_calls\x18\x04 \x01(\x04\"6\n\nThreadSpan\x12\r\n\x05start\x18\x01 \x01(\r\x12\x0b\n\x03\x65nd\x18\x02 \x01(\r\x12\x0c\n\x04kept\x18\x03 \x03(\r\"N\n\x0cThreadRewind\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x11\n\x04seen\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x10\n\x08is_reset\x18\x03 \x01(\x08\x42\x07\n\x05_seen\"-\n\x0bThreadHeard\x12\x10\n\x08position\x18\x01 \x01(\r\x12\x0c\n\x04text\x18\x02 \x01(\t\"7\n\x08ToolCall\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x01(\t\"R\n\nAttachment\x12\x12\n\nmedia_type\x18\x01 \x01(\t\x12\x10\n\x08\x66ilename\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\x12\x0b\n\x03url\x18\x04 \x01(\t\"\x9d\x02\n\x06Thread\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x0c\n\x04task\x18\x03 \x01(\t\x12\x17\n\x0f\x63reated_unix_ms\x18\x04 \x01(\x03\x12\x17\n\x0fupdated_unix_ms\x18\x05 \x01(\x03\x12\x0e\n\x06length\x18\x06 \x01(\r\x12+\n\x05turns\x18\x07 \x03(\x0b\x32\x1c.coordinator.api.v1.OpenTurn\x12\x14\n\x0clast_summary\x18\x08 \x01(\r\x12\x13\n\x0blast_rewind\x18\t \x01(\r\x12\x12\n\nlast_reset\x18\n \x01(\r\x12\x13\n\x0blast_posted\x18\x0b \x01(\r\x12\x11\n\tlast_turn\x18\x0c \x01(\r\x12\x14\n\x0chas_resident\x18\r \x01(\x08\"\x8d\x01\n\x08OpenTurn\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x13\n\x0bhas_started\x18\x03 \x01(\x08\x12\r\n\x05taker\x18\x04 \x01(\t\x12\x14\n\x0cneeds_answer\x18\x05 \x01(\x08\x12\x15\n\rsuperseded_by\x18\x06 \x01(\r\x12\x12\n\nis_working\x18\x07 \x01(\x08\"\x88\x01\n\x0bThreadRange\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\x12\n\x05\x61\x66ter\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05limit\x18\x04 \x01(\r\x12\x0c\n\x04view\x18\x05 \x01(\t\x12\r\n\x05\x61s_of\x18\x06 \x01(\r\x12\x0f\n\x07summary\x18\x07 \x01(\rB\x08\n\x06_after\"\xe1\x01\n\nThreadPage\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x32\n\tapprovals\x18\x03 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x30\n\x07summary\x18\x04 \x01(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\x12\x10\n\x08has_more\x18\x05 \x01(\x08\"K\n\x0cThreadSearch\x12\r\n\x05query\x18\x01 \x01(\t\x12\x0e\n\x06thread\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\t\x12\r\n\x05limit\x18\x04 \x01(\r\"n\n\x0bThreadMatch\x12\x0e\n\x06thread\x18\x01 \x01(\t\x12\r\n\x05title\x18\x02 \x01(\t\x12\x10\n\x08position\x18\x03 \x01(\r\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07unix_ms\x18\x05 \x01(\x03\x12\x0f\n\x07\x65xcerpt\x18\x06 \x01(\t\"O\n\rThreadMatches\x12\x30\n\x07matches\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadMatch\x12\x0c\n\x04next\x18\x02 \x01(\t\"/\n\x0fThreadListRange\x12\r\n\x05start\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\"G\n\nThreadList\x12+\n\x07threads\x18\x01 \x03(\x0b\x32\x1a.coordinator.api.v1.Thread\x12\x0c\n\x04next\x18\x02 \x01(\t\"\xec\x01\n\tThreadRow\x12*\n\x06thread\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Thread\x12*\n\x05turns\x18\x02 \x03(\x0b\x32\x1b.coordinator.api.v1.TurnRow\x12\x10\n\x08sequence\x18\x03 \x01(\x04\x12\x18\n\x10updated_sequence\x18\x04 \x01(\x04\x12\x13\n\x0bis_deleting\x18\x05 \x01(\x08\x12\x16\n\x0etitle_position\x18\x06 \x01(\r\x12\x14\n\x0csummary_task\x18\x07 \x01(\t\x12\x18\n\x10summary_failures\x18\x08 \x01(\r\"=\n\nRewindsRow\x12/\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x1f.coordinator.api.v1.ThreadEvent\"\x84\x04\n\x07TurnRow\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08position\x18\x02 \x01(\r\x12\x14\n\x0clast_message\x18\x03 \x01(\r\x12\x16\n\x0estored_outputs\x18\x04 \x01(\r\x12\x14\n\x0cstored_chars\x18\x05 \x01(\x04\x12=\n\tapprovals\x18\x06 \x03(\x0b\x32*.coordinator.api.v1.TurnRow.ApprovalsEntry\x12H\n\x0funtaken_answers\x18\x46 \x03(\x0b\x32/.coordinator.api.v1.TurnRow.UntakenAnswersEntry\x12\x15\n\rsuperseded_by\x18\x14 \x01(\r\x12\x14\n\x0cis_withdrawn\x18\x15 \x01(\x08\x12\x12\n\nopen_calls\x18\x16 \x03(\t\x12\x19\n\x11summary_arguments\x18\x17 \x01(\t\x12\x12\n\nhas_notice\x18< \x01(\x08\x12\x35\n\x0eresident_usage\x18\x32 \x01(\x0b\x32\x1d.coordinator.api.v1.TurnUsage\x1a\x30\n\x0e\x41pprovalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x35\n\x13UntakenAnswersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"+\n\x0cThreadTotals\x12\x0c\n\x04rows\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,45 +36,47 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TURNROW_UNTAKENANSWERSENTRY']._loaded_options = None
   _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_options = b'8\001'
   _globals['_THREADEVENT']._serialized_start=56
-  _globals['_THREADEVENT']._serialized_end=785
-  _globals['_TURNUSAGE']._serialized_start=787
-  _globals['_TURNUSAGE']._serialized_end=879
-  _globals['_THREADSPAN']._serialized_start=881
-  _globals['_THREADSPAN']._serialized_end=935
-  _globals['_THREADREWIND']._serialized_start=937
-  _globals['_THREADREWIND']._serialized_end=1015
-  _globals['_TOOLCALL']._serialized_start=1017
-  _globals['_TOOLCALL']._serialized_end=1072
-  _globals['_ATTACHMENT']._serialized_start=1074
-  _globals['_ATTACHMENT']._serialized_end=1156
-  _globals['_THREAD']._serialized_start=1159
-  _globals['_THREAD']._serialized_end=1444
-  _globals['_OPENTURN']._serialized_start=1446
-  _globals['_OPENTURN']._serialized_end=1567
-  _globals['_THREADRANGE']._serialized_start=1570
-  _globals['_THREADRANGE']._serialized_end=1706
-  _globals['_THREADPAGE']._serialized_start=1709
-  _globals['_THREADPAGE']._serialized_end=1934
-  _globals['_THREADSEARCH']._serialized_start=1936
-  _globals['_THREADSEARCH']._serialized_end=2011
-  _globals['_THREADMATCH']._serialized_start=2013
-  _globals['_THREADMATCH']._serialized_end=2123
-  _globals['_THREADMATCHES']._serialized_start=2125
-  _globals['_THREADMATCHES']._serialized_end=2204
-  _globals['_THREADLISTRANGE']._serialized_start=2206
-  _globals['_THREADLISTRANGE']._serialized_end=2253
-  _globals['_THREADLIST']._serialized_start=2255
-  _globals['_THREADLIST']._serialized_end=2326
-  _globals['_THREADROW']._serialized_start=2329
-  _globals['_THREADROW']._serialized_end=2565
-  _globals['_REWINDSROW']._serialized_start=2567
-  _globals['_REWINDSROW']._serialized_end=2628
-  _globals['_TURNROW']._serialized_start=2631
-  _globals['_TURNROW']._serialized_end=3147
-  _globals['_TURNROW_APPROVALSENTRY']._serialized_start=3044
-  _globals['_TURNROW_APPROVALSENTRY']._serialized_end=3092
-  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_start=3094
-  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_end=3147
-  _globals['_THREADTOTALS']._serialized_start=3149
-  _globals['_THREADTOTALS']._serialized_end=3192
+  _globals['_THREADEVENT']._serialized_end=824
+  _globals['_TURNUSAGE']._serialized_start=826
+  _globals['_TURNUSAGE']._serialized_end=918
+  _globals['_THREADSPAN']._serialized_start=920
+  _globals['_THREADSPAN']._serialized_end=974
+  _globals['_THREADREWIND']._serialized_start=976
+  _globals['_THREADREWIND']._serialized_end=1054
+  _globals['_THREADHEARD']._serialized_start=1056
+  _globals['_THREADHEARD']._serialized_end=1101
+  _globals['_TOOLCALL']._serialized_start=1103
+  _globals['_TOOLCALL']._serialized_end=1158
+  _globals['_ATTACHMENT']._serialized_start=1160
+  _globals['_ATTACHMENT']._serialized_end=1242
+  _globals['_THREAD']._serialized_start=1245
+  _globals['_THREAD']._serialized_end=1530
+  _globals['_OPENTURN']._serialized_start=1533
+  _globals['_OPENTURN']._serialized_end=1674
+  _globals['_THREADRANGE']._serialized_start=1677
+  _globals['_THREADRANGE']._serialized_end=1813
+  _globals['_THREADPAGE']._serialized_start=1816
+  _globals['_THREADPAGE']._serialized_end=2041
+  _globals['_THREADSEARCH']._serialized_start=2043
+  _globals['_THREADSEARCH']._serialized_end=2118
+  _globals['_THREADMATCH']._serialized_start=2120
+  _globals['_THREADMATCH']._serialized_end=2230
+  _globals['_THREADMATCHES']._serialized_start=2232
+  _globals['_THREADMATCHES']._serialized_end=2311
+  _globals['_THREADLISTRANGE']._serialized_start=2313
+  _globals['_THREADLISTRANGE']._serialized_end=2360
+  _globals['_THREADLIST']._serialized_start=2362
+  _globals['_THREADLIST']._serialized_end=2433
+  _globals['_THREADROW']._serialized_start=2436
+  _globals['_THREADROW']._serialized_end=2672
+  _globals['_REWINDSROW']._serialized_start=2674
+  _globals['_REWINDSROW']._serialized_end=2735
+  _globals['_TURNROW']._serialized_start=2738
+  _globals['_TURNROW']._serialized_end=3254
+  _globals['_TURNROW_APPROVALSENTRY']._serialized_start=3151
+  _globals['_TURNROW_APPROVALSENTRY']._serialized_end=3199
+  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_start=3201
+  _globals['_TURNROW_UNTAKENANSWERSENTRY']._serialized_end=3254
+  _globals['_THREADTOTALS']._serialized_start=3256
+  _globals['_THREADTOTALS']._serialized_end=3299
 # @@protoc_insertion_point(module_scope)

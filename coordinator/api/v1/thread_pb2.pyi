@@ -53,6 +53,8 @@ class ThreadEvent(_message.Message):
     IS_WITHDRAWN_FIELD_NUMBER: _builtins.int
     OUTLASTS_MESSAGES_FIELD_NUMBER: _builtins.int
     IS_FRONT_END_CALL_FIELD_NUMBER: _builtins.int
+    TAKES_CODE_FIELD_NUMBER: _builtins.int
+    IS_NOTICE_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     type: _builtins.str
@@ -65,6 +67,7 @@ class ThreadEvent(_message.Message):
     "rewind": the events that it `covers` are superseded, as by an edit of a message.
     "reset": the same for the whole conversation before it.
     "summary": its text stands for the events that it `covers` in a model's history.
+    "heard": a caller has interrupted its turn. In a model's history, its text replaces all that the turn has said.
     "draft": more of an assistant's message that is still being written. It is not stored.
     "waiting": the turn waits for a provider or is paused, and the text says so. It is not stored either.
     """
@@ -118,6 +121,10 @@ class ThreadEvent(_message.Message):
     """On "approval": a later message does not withdraw it."""
     is_front_end_call: _builtins.bool
     """On "approval": the user's page is to run the tool call, and the answer is its result."""
+    takes_code: _builtins.bool
+    """On "approval": the answer is a code. A message that is only a code answers it, and starts no turn."""
+    is_notice: _builtins.bool
+    """On "assistant": it may quote others, so a model reads it as data, and not as the assistant's own words."""
     elapsed_ms: _builtins.int
     """On "end": the time since the turn was accepted, including its waits."""
     @_builtins.property
@@ -172,12 +179,14 @@ class ThreadEvent(_message.Message):
         is_withdrawn: _builtins.bool = ...,
         outlasts_messages: _builtins.bool = ...,
         is_front_end_call: _builtins.bool = ...,
+        takes_code: _builtins.bool = ...,
+        is_notice: _builtins.bool = ...,
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "finish_reason", b"finish_reason", "id", b"id", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_notice", b"is_notice", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -282,6 +291,32 @@ class ThreadRewind(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__seen) -> _WhichOneofReturnType__seen | None: ...
 
 Global___ThreadRewind: _TypeAlias = ThreadRewind  # noqa: Y015
+
+@_typing.final
+class ThreadHeard(_message.Message):
+    """Reports how much of a spoken reply was heard before an interruption."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    """The position of the turn's message, or of an assistant's message that is part of no turn."""
+    text: _builtins.str
+    """All that was heard of it. May be empty."""
+    def __init__(
+        self,
+        *,
+        position: _builtins.int = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ThreadHeard: _TypeAlias = ThreadHeard  # noqa: Y015
 
 @_typing.final
 class ToolCall(_message.Message):
@@ -431,6 +466,7 @@ class OpenTurn(_message.Message):
     TAKER_FIELD_NUMBER: _builtins.int
     NEEDS_ANSWER_FIELD_NUMBER: _builtins.int
     SUPERSEDED_BY_FIELD_NUMBER: _builtins.int
+    IS_WORKING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The task's id."""
     position: _builtins.int
@@ -443,6 +479,8 @@ class OpenTurn(_message.Message):
     """It waits for an answer to an approval."""
     superseded_by: _builtins.int
     """The position of the rewind or reset that has cancelled it, or 0. It is about to end."""
+    is_working: _builtins.bool
+    """It runs, is about to, or waits for a child task. False while it waits for anything else, or is being cancelled."""
     def __init__(
         self,
         *,
@@ -452,10 +490,11 @@ class OpenTurn(_message.Message):
         taker: _builtins.str = ...,
         needs_answer: _builtins.bool = ...,
         superseded_by: _builtins.int = ...,
+        is_working: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_started", b"has_started", "id", b"id", "needs_answer", b"needs_answer", "position", b"position", "superseded_by", b"superseded_by", "taker", b"taker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_started", b"has_started", "id", b"id", "is_working", b"is_working", "needs_answer", b"needs_answer", "position", b"position", "superseded_by", b"superseded_by", "taker", b"taker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

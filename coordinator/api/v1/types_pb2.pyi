@@ -356,6 +356,9 @@ class Node(_message.Message):
     MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
     IS_STATELESS_FIELD_NUMBER: _builtins.int
     STOPPED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SLOW_REASON_FIELD_NUMBER: _builtins.int
+    SLOW_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SLOW_COUNT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -388,6 +391,12 @@ class Node(_message.Message):
     """It only runs tasks, and receives no shards or cron jobs."""
     stopped_unix_ms: _builtins.int
     """When it last stopped cleanly; 0 if it never did, or has failed since."""
+    slow_reason: _builtins.str
+    """Why it is out of the in-sync sets for being much slower than its peers; empty if it is not."""
+    slow_since_unix_ms: _builtins.int
+    """When it was last taken out for that; 0 if never."""
+    slow_count: _builtins.int
+    """How often that has happened in a row. Each time doubles how long it stays out."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """User-defined labels for placement constraints."""
@@ -412,10 +421,13 @@ class Node(_message.Message):
         min_in_sync: _builtins.int = ...,
         is_stateless: _builtins.bool = ...,
         stopped_unix_ms: _builtins.int = ...,
+        slow_reason: _builtins.str = ...,
+        slow_since_unix_ms: _builtins.int = ...,
+        slow_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "slow_count", b"slow_count", "slow_reason", b"slow_reason", "slow_since_unix_ms", b"slow_since_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -899,12 +911,14 @@ class CronJob(_message.Message):
     UPDATED_UNIX_MS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     SKIPPED_INTERVALS_FIELD_NUMBER: _builtins.int
+    REACHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    REWINDS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """Worker that launches it; empty while no worker can."""
     paused: _builtins.bool
     """True while it is paused."""
     source: _builtins.str
-    """Where the definition came from: "config" or "api"."""
+    """Where the definition came from: "config", "api" or "app"."""
     decided_until_unix_ms: _builtins.int
     """Every scheduled time up to this one has been decided: launched, or recorded with a reason."""
     created_unix_ms: _builtins.int
@@ -913,6 +927,10 @@ class CronJob(_message.Message):
     """When the definition last changed."""
     generation: _builtins.int
     """Raft index of the last change; the generation of its assignment."""
+    reached_unix_ms: _builtins.int
+    """How far its times were decided before the clock was set back; 0 if that has never moved its watermark."""
+    rewinds: _builtins.int
+    """How often its watermark has been moved back."""
     @_builtins.property
     def spec(self) -> Global___CronJobSpec:
         """The definition."""
@@ -938,10 +956,12 @@ class CronJob(_message.Message):
         updated_unix_ms: _builtins.int = ...,
         generation: _builtins.int = ...,
         skipped_intervals: _abc.Iterable[Global___SkippedInterval] | None = ...,
+        reached_unix_ms: _builtins.int = ...,
+        rewinds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "reached_unix_ms", b"reached_unix_ms", "rewinds", b"rewinds", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

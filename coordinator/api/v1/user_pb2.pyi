@@ -87,21 +87,47 @@ class EraseUserResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class RevocationProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     GENERATION_FIELD_NUMBER: _builtins.int
     BUCKET_PROBLEM_FIELD_NUMBER: _builtins.int
+    REVOCATION_PROBLEMS_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """The new generation; 0 while work remains."""
     bucket_problem: _builtins.str
     """Why objects remain in the bucket, if any do."""
+    @_builtins.property
+    def revocation_problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the name of a connection, why its service has not revoked the grant."""
+
     def __init__(
         self,
         *,
         generation: _builtins.int = ...,
         bucket_problem: _builtins.str = ...,
+        revocation_problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_problem", b"bucket_problem", "generation", b"generation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_problem", b"bucket_problem", "generation", b"generation", "revocation_problems", b"revocation_problems"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,7 +147,7 @@ def list_backups(session: Session, location: str) -> None:
         advice = "check the location"
     else:
         backups = session.client(BackupsClient).scheduled()
-        advice = "the leader takes them if backup.url is set in the masters' cluster.toml"
+        advice = "set backup.url in the masters' cluster.toml; if it is set, `clusterctl status` shows what failed"
     lines = [f"{each.name}  taken {local_time(each.taken_unix_ms)}" for each in backups]
     text = join_lines(*lines) if lines else f"no scheduled backups; {advice}"
     session.show({"backups": [to_plain(each) for each in backups]}, lambda: text)

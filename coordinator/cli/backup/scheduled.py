@@ -30,7 +30,9 @@ def take_backup(config_text: bytes, master_id: str, cluster: str, name: str) -> 
     files = {path.name: path.read_bytes() for path in Path(config.security.directory).glob("authority*")}
     remove_tree(scratch := Path(config.data_directory, master_id, "backup"))
     directory = location.directory or scratch
-    directory.mkdir(exist_ok=True)  # Not its parents: they may be a mount that is missing.
+    if not directory.parent.is_dir():  # Creating it could put the backups on the very disk that they are to replace.
+        raise CoordinatorError(f"the parent of {directory} does not exist; mount or create it, or change backup.url")
+    directory.mkdir(exist_ok=True)
     for leftover in directory.glob(f".{cluster}-*.tmp"):
         leftover.unlink()
 

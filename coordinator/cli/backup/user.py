@@ -25,11 +25,10 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
-from coordinator.common.model.keys import GENERATION_KEY, key_hash
+from coordinator.common.model.keys import GENERATION_KEY, IMPORT_KEY, key_hash
 from coordinator.features.users.cli.commands import FILE, imported_text, users
 from coordinator.features.users.client import UsersClient
 from coordinator.features.users.export import export_rows
-from coordinator.features.users.model import IMPORT_KEY
 
 __all__ = ["users"]
 
@@ -132,4 +131,4 @@ def restore_user(
         raise CoordinatorError(f"cannot restore user {user!r}: {error}; check the paths and $TMPDIR") from None
     source = f"from {backup.path.name}, taken {local_time(backup.masters.header.taken_unix_ms)}"
     plain = asdict(contents) | {"file": backup.path.name}
-    session.show(plain, lambda: join_lines(source, imported_text(target, contents)))
+    session.show(plain, lambda: join_lines(source, imported_text(target, contents, is_replacement=replace)))

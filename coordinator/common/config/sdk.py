@@ -158,7 +158,7 @@ class LlmSettings:
     """A file that holds that key instead, relative to this one. It is read for every call."""
     effort: Literal["auto", "", "none", "minimal", "low", "medium", "high", "xhigh", "max"] = "auto"
     """How hard `model` thinks; empty leaves that to its provider. "auto" is "high" for OpenAI's reasoning models, and
-    empty for others."""
+    empty for others. In a phone call, it thinks as little as it can."""
     reply_tokens_max: Annotated[int, Range(0, 10_000_000)] = 0
     """The max_tokens of calls that do not set it. It includes thinking. 0 is 32,768 for a model that thinks, and 4,096
     for others."""

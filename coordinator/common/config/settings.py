@@ -178,8 +178,9 @@ class PlacementSettings:
     replicas: Annotated[int, Range(1, 7)] = 2
     """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
     replicas_follow_workers: bool = False
-    """In a new cluster, make `replicas` an upper limit: a shard has one replica per worker up to that. With three or
-    more, a write needs two. Draining or removing a worker lowers both numbers again; its failure does not."""
+    """In a new cluster, make `replicas` an upper limit: a shard has a replica on each of up to three workers, and
+    on all but one of more. With three or more replicas, a write needs two. Draining or removing a worker lowers both
+    numbers again; its failure does not."""
     moves_max: Annotated[int, Range(1, 10_000)] = 16
     """Concurrent shard moves in the cluster. Repairs only wait for other repairs."""
     worker_moves_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
@@ -209,11 +210,12 @@ class MoveSettings:
     """Stalled shard moves, and quarantine."""
 
     copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
-    """Roll back a move whose target accepts no data for this long, not counting throttling. Other targets are then
-    preferred for 1 s, and for up to 8 s if it happens again."""
+    """Roll back a move whose target accepts no data for this long, not counting throttling or the time to clear its
+    earlier copy. Other targets are then preferred for 1 s, and for up to 8 s if it happens again. A copy that makes
+    progress may take any time."""
     quarantine_workers: Annotated[int, Range(0, 7)] = 3
-    """Quarantine a shard that is the only common cause of this many workers failing in ten minutes; 0 disables
-    quarantine. The shard is not placed on further workers until `clusterctl shards release`."""
+    """Quarantine a shard that is the only common cause of this many workers crashing in ten minutes; 0 disables
+    quarantine. The shard is not placed on further workers for ten minutes, or until `clusterctl shards release`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +231,9 @@ class StateSettings:
     lag_timeout_s: Annotated[float, Range(0.05, 600)] = 3.0
     """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
     remove healthy replicas on overloaded machines. A primary's own disk gets three quarters of this time."""
+    slow_replica_s: Annotated[float, Range(0.01, 600)] = 0.1
+    """A worker leaves the in-sync sets if its disk syncs or round trips take longer than this, and five times as long
+    as the others'. Raise it if you keep a replica in a distant region on purpose."""
     min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
     """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
     permanent loss of a worker. With 1, writes continue when a single copy is left."""
@@ -296,6 +301,9 @@ class WorkerSettings:
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()
     """Serve only these pools of the app; empty for all."""
+    slots: Annotated[int, Range(0, 100_000)] = 0
+    """Tasks that run at once in each pool for which the app sets no size. 0 is 500, or fewer with less than 2 GiB of
+    memory; it is 10 on a stateless worker and in an autoscaled pool."""
     dedicated: bool = False
     """Run only P0 tasks."""
     handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296

@@ -30,6 +30,8 @@ CLOCK_OFFSET_WARN_S = 0.5
 """A wall clock this far from the masters' causes a warning."""
 CLOCK_OFFSET_MAX_S = 5.0
 """A master whose wall clock is this far off gives up leadership and refuses to lead."""
+CLOCK_STEP_MS_MIN = 10_000
+"""A change of the cluster's time by this much is a step. A smaller one may be the difference between two leaders."""
 
 
 def format_offset(offset_s: float) -> str:

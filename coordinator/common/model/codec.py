@@ -52,6 +52,9 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         min_in_sync=node.min_in_sync,
         is_stateless=node.is_stateless,
         stopped_unix_ms=node.stopped_ms,
+        slow_reason=node.slow_reason,
+        slow_since_unix_ms=node.slow_since_ms,
+        slow_count=node.slow_count,
     )
 
 
@@ -75,6 +78,9 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         min_in_sync=message.min_in_sync,
         is_stateless=message.is_stateless,
         stopped_ms=WallMs(message.stopped_unix_ms),
+        slow_reason=message.slow_reason,
+        slow_since_ms=WallMs(message.slow_since_unix_ms),
+        slow_count=message.slow_count,
     )
 
 

@@ -22,6 +22,7 @@
     │   ├── ConfigError           the configuration is invalid
     │   ├── Unauthenticated       the caller has no certificate from this cluster
     │   ├── Forbidden             the caller's role does not permit the call
+    │   │   ├── GrantExpired      an attempt's grant is too old; the attempt is lost, and no handler sees this
     │   │   └── UserSuspended     a token acts for a user who is suspended
     │   ├── NotLeader             this master is not the leader; names the leader if known
     │   ├── NoLeader              the cluster has no leader
@@ -214,6 +215,10 @@ class Forbidden(DefiniteError):
     """The caller's role may not make this call."""
 
     GRPC_STATUS = "PERMISSION_DENIED"
+
+
+class GrantExpired(Forbidden):
+    """An instance has sent a grant that its task's owner has not renewed in time."""
 
 
 class UserSuspended(Forbidden):

@@ -40,6 +40,10 @@ THREAD_PREFIX = f"{SYSTEM_PREFIX}thread/"
 """The hidden keys that store threads. They sort after the blobs, and have a limit of their own."""
 GENERATION_KEY = f"{SYSTEM_PREFIX}user/generation"
 """The hidden key that an erased user keeps: a UserGeneration. It sorts after the threads."""
+IMPORT_KEY = f"{SYSTEM_PREFIX}user/import"
+"""A hidden key that exists while an import is unfinished."""
+PURGE_KEY = f"{SYSTEM_PREFIX}user/purge"
+"""A write of this hidden key makes each replica rewrite its shard's file without the deleted rows, like an erasure."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 SYSTEM_USER = re.compile(r"channels\.(directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")

@@ -44,6 +44,12 @@ class Node:
     """The worker only runs tasks."""
     stopped_ms: WallMs = UNSET_MS
     """When it last stopped cleanly, unless it has failed since."""
+    slow_reason: str = ""
+    """Why it is out of the in-sync sets for being much slower than its peers; empty if it is not."""
+    slow_since_ms: WallMs = UNSET_MS
+    """When it was last taken out for that."""
+    slow_count: int = 0
+    """How often that has happened in a row."""
 
     @property
     def is_suspect(self) -> bool:
@@ -51,9 +57,19 @@ class Node:
         return self.suspect_since_ms != UNSET_MS
 
     @property
-    def may_receive(self) -> bool:
-        """True when new shards and jobs may be placed on it."""
+    def is_slow(self) -> bool:
+        """Whether the leader has marked it as much slower than its peers. The mark does not count while it is down."""
+        return bool(self.slow_reason) and self.state is not NodeState.DOWN
+
+    @property
+    def may_run_jobs(self) -> bool:
+        """True when cron jobs may be placed on it. A slow worker keeps them, since it may be the only one that fits."""
         return self.state is NodeState.ACTIVE and not self.is_suspect and not self.is_stateless
+
+    @property
+    def may_receive(self) -> bool:
+        """True when new shards may be placed on it."""
+        return self.may_run_jobs and not self.is_slow
 
     @property
     def is_serving(self) -> bool:

@@ -35,18 +35,20 @@ class Lateness:
 
 
 class WrongSuspicions:
-    """Doubles a peer's timeout each time that the peer is suspected but turns out to be alive.
+    """Doubles a peer's timeout each time that the peer is suspected but turns out to be alive, up to `slowdown_max`.
 
     The factor returns to 1 once the peer has not missed the normal timeout for `REMEMBERED_S`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, slowdown_max: float) -> None:
+        self._slowdown_max = slowdown_max
         self._slowdown = 1.0
         self._until_s = -math.inf
 
     def note(self, now_s: float) -> None:
         """Record that a suspected peer was alive."""
-        self._slowdown, self._until_s = bounded(2 * self.slowdown(now_s)), now_s + REMEMBERED_S
+        self._slowdown = min(2 * self.slowdown(now_s), self._slowdown_max)
+        self._until_s = now_s + REMEMBERED_S
 
     def renew(self, now_s: float) -> None:
         """Keep the current factor for another `REMEMBERED_S`, because the peer has missed the normal timeout."""

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import gc
 
+import grpc
+from grpc import aio
+
 from coordinator.common.runtime.open_files import open_file_limit
 
 MESSAGE_BYTES_MAX = 16 << 20
@@ -79,3 +82,14 @@ def server_options() -> Options:
         # A process that was paused reads several pings at once. By default, the third closes the connection.
         ("grpc.http2.max_ping_strikes", 0),
     ]
+
+
+async def is_connected(channel: aio.Channel) -> bool:
+    """Return whether the first connection attempt succeeds, without waiting for gRPC's retries."""
+    state = channel.get_state(try_to_connect=True)
+    while state is not grpc.ChannelConnectivity.READY:
+        if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
+            return False
+        await channel.wait_for_state_change(state)
+        state = channel.get_state(try_to_connect=True)
+    return True

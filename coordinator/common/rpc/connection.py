@@ -42,6 +42,7 @@ class Connection:
         self.instances = WorkerLinks(credentials, Role.INSTANCE)
         """Only for asking stateless workers about themselves."""
         self.state_calls = StateCalls(self.masters, self.workers, rng)
+        self.workers.use_detours(self._shard_workers)
         self.thread = LoopThread("cluster-client", self.close)
         """Runs the calls of blocking namespaces. It starts with the first one."""
         self._shared: dict[object, Any] = {}
@@ -51,6 +52,10 @@ class Connection:
             self.instances.close,
             self.state_calls.close,
         ]
+
+    async def _shard_workers(self) -> set[str]:
+        table = await self.state_calls.map.table(self.masters.timeout_s)
+        return table.worker_addresses()
 
     def shared(self, create: Callable[[Connection], T]) -> T:
         """Return the object that `create(connection)` builds, creating it on first use."""

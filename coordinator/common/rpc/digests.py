@@ -18,6 +18,8 @@ CLUSTER_KEYS = "keys"
 QUOTA_POLICY = "quota_policy"
 SHARD_MAP = "shard_map"
 """Its digest is the oldest generation that is still current, as a big-endian number."""
+SHARD_WORKERS = "shard_workers"
+"""The same for only the addresses of the workers that have replicas, which change far less often."""
 TOKENS = "tokens"
 
 GRANT_DELAY_S_MAX = 10.0
@@ -57,7 +59,8 @@ class LeaderDigests:
         due_s = polled_at_s + max(interval_s, min(overdue_s, BACKOFF_S_MAX))
         if not digest or self._digests.get(name) != digest:
             return due_s
-        delay_s_max = URGENT_GRANT_DELAY_S_MAX if name in (ACCESS_POLICY, SHARD_MAP) else GRANT_DELAY_S_MAX
+        is_urgent = name in (ACCESS_POLICY, SHARD_MAP, SHARD_WORKERS)
+        delay_s_max = URGENT_GRANT_DELAY_S_MAX if is_urgent else GRANT_DELAY_S_MAX
         return max(due_s, self._grant_due_s + delay_s_max)
 
     async def wait_for_poll(self, name: str, digest: bytes, interval_s: float, wanted: asyncio.Event) -> None:

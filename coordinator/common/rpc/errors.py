@@ -52,6 +52,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.TaskExpired,
         errors.Unauthenticated,
         errors.Forbidden,
+        errors.GrantExpired,
         errors.UserSuspended,
         errors.NoLeader,
         errors.TooFewReplicas,

@@ -84,9 +84,9 @@ class ClusterLocator:
         if directory is None:
             raise ConfigError(
                 [
-                    "no cluster configuration or client certificate found; start a local cluster with "
-                    f"`clusterctl dev`, or set ${CONFIG_VARIABLE} (--config) or ${CERTIFICATES_VARIABLE} "
-                    "(--certificate-directory)"
+                    f"no cluster configuration or client certificate found; set ${CONFIG_VARIABLE} (--config) to the "
+                    f"cluster.toml that `clusterctl serve` prints, or ${CERTIFICATES_VARIABLE} "
+                    "(--certificate-directory), or start a local cluster with `clusterctl dev`"
                 ]
             )
         return load_credentials(directory, self.identity_name)

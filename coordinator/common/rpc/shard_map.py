@@ -21,11 +21,12 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model import check_key, key_hash
 from coordinator.common.model.errors import IndefiniteError, InvalidRequest, NotPrimary, TimedOut
 from coordinator.common.model.keys import HASH_SPACE
-from coordinator.common.rpc.digests import SHARD_MAP
+from coordinator.common.rpc.digests import SHARD_MAP, SHARD_WORKERS
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.masters import Consistency, Masters
 from coordinator.common.rpc.table_cache import TableCache, read_or_stale
 from coordinator.common.runtime.backoff import backoff_s
+from coordinator.common.runtime.shielding import shield
 
 FETCH_PAUSE_S = 0.05
 SHARDS_PER_PAUSE_S = 20_000
@@ -162,12 +163,29 @@ class ShardMapCache(TableCache):
                 return self._table
         return await self.refresh(timeout_s)
 
+    async def poll_workers(self, timeout_s: float) -> set[str]:
+        """Return the addresses of the workers that have replicas. Raises the same errors as `poll`.
+
+        While shards move, the map changes many times a second. If every instance followed it, the masters would send
+        it to each of them once a second, just when they are busiest.
+        """
+        digest = self._digests.announced(SHARD_WORKERS)
+        if self._table is None or not digest:
+            table = await self.poll(timeout_s)
+            return table.worker_addresses()
+        table = self._table
+        confirmed_until_s = self._digests.next_poll_s(SHARD_WORKERS, digest, self._fetched_at_s, interval_s=0)
+        has_changed = table.generation < int.from_bytes(digest)
+        if has_changed or asyncio.get_running_loop().time() >= confirmed_until_s:
+            table = await self.refresh(timeout_s)
+        return table.worker_addresses()
+
     async def refresh(self, timeout_s: float) -> ShardTable:
         """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""
         fetch = self.start_fetch()
         try:
             async with asyncio.timeout(max(timeout_s, 0.001)):
-                await asyncio.shield(fetch)
+                await shield(fetch)
         except TimeoutError:
             masters = ", ".join(self._masters.addresses)
             raise TimedOut(f"timed out after {timeout_s:g} s fetching the shard map from {masters}") from None

@@ -7,7 +7,8 @@ connections are closed because workers come and go.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -24,7 +25,8 @@ from coordinator.api.v1 import (
     task_pb2_grpc,
 )
 from coordinator.common.model.errors import Unreachable
-from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
+from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, is_connected, release_closed_channels
+from coordinator.common.rpc.detours import Detours
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
@@ -33,6 +35,9 @@ from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
 
 CONNECT_TIMEOUT_S = 1.5
+DOUBT_S = 0.25
+"""A search for a detour starts when connecting has taken this long."""
+DETOUR_WAIT_S = 0.5
 IDLE_S = 600.0
 """Longer than any call except an open-ended stream."""
 SHARD_METADATA = "coordinator-shard"
@@ -67,6 +72,8 @@ class WorkerLink:
     """When a routed call last succeeded, on the event loop's clock."""
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
+    is_bypassed: bool = False
+    """Whether this connection went silent, and a detour has replaced it."""
 
     def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
         """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.
@@ -115,12 +122,35 @@ class WorkerLinks:
         """Returns the channel for the task calls to an address. A worker sends most of them over its own links."""
         self.dial_address: Callable[[str], str] = lambda address: address
         """Returns where a worker's address is reached. Call `retire` when that changes."""
+        self._detours: Detours | None = None
+        self._unreachable: set[str] = set()
         self._links: dict[str, WorkerLink] = {}
         self._generation = 0
         self._retired: list[WorkerLink] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._closing = BackgroundTasks()
         self._sweep: asyncio.TimerHandle | None = None
+
+    def use_detours(self, workers: Callable[[], Awaitable[Collection[str]]]) -> None:
+        """Reach a worker that does not answer through one of the others. `workers` returns their addresses."""
+        self._detours = Detours(self._credentials, workers, self._on_rerouted)
+        self.dial_address = self._detours.dial_address
+
+    def use_links(self, reroute: Callable[[str, aio.Channel], aio.Channel], dial_address: Callable[[str], str]) -> None:
+        """Use a worker's own links and detours instead."""
+        self._detours = None
+        self.reroute = reroute
+        self.dial_address = dial_address
+
+    def on_silent(self, address: str) -> None:
+        """Note that a worker has left calls unanswered, perhaps because only the way to it is cut."""
+        if self._detours:
+            self._detours.search(address)
+
+    def _on_rerouted(self, address: str) -> None:
+        if address in self._links and self.dial_address(address) != address:
+            self._links[address].is_bypassed = True
+        self.retire(address)
 
     async def close(self) -> None:
         """Close all connections."""
@@ -129,6 +159,8 @@ class WorkerLinks:
         links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
         await asyncio.gather(*(link.close() for link in links), *self._closing)
+        if self._detours:
+            await self._detours.close()
 
     def retire(self, address: str) -> None:
         """Make later calls to a worker use a new connection."""
@@ -149,15 +181,32 @@ class WorkerLinks:
         link = self._link(address)
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        doubt = loop.call_later(DOUBT_S, self.on_silent, address)
         try:
-            async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
-                while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
-                    if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-                        raise Unreachable(f"cannot connect to worker at {address}")
-                    await link.channel.wait_for_state_change(state)
-        except TimeoutError:
-            raise Unreachable(f"timed out connecting to worker at {address}") from None
+            await _until_connected(link, timeout_s)
+        except Unreachable:
+            await self._await_detour(address, deadline_s - loop.time())
+            if self._links.get(address, link) is link and not link.is_bypassed:
+                raise
+            link = self._link(address)
+            await _until_connected(link, deadline_s - loop.time())
+        finally:
+            doubt.cancel()
+        self._unreachable.discard(address)
         return link
+
+    async def _await_detour(self, address: str, timeout_s: float) -> None:
+        """Search for a detour. Only the first caller waits for it, so that a dead worker delays no failover."""
+        if self._detours is None:
+            return
+        is_decided = self._detours.search(address)
+        if address not in self._unreachable:
+            self._unreachable.add(address)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(DETOUR_WAIT_S, timeout_s)):
+                    await is_decided.wait()
 
     def _link(self, address: str) -> WorkerLink:
         check_not_forked()
@@ -203,8 +252,18 @@ class WorkerLinks:
         idle = [link for link in (*self._links.values(), *self._retired) if link.is_idle(now_s)]
         self._links = {address: link for address, link in self._links.items() if link not in idle}
         self._retired = [link for link in self._retired if link not in idle]
+        self._unreachable &= self._links.keys()
         if idle:
             self._closing.spawn(_close(idle), "close idle worker connections")
+
+
+async def _until_connected(link: WorkerLink, timeout_s: float) -> None:
+    try:
+        async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
+            if not await is_connected(link.channel):
+                raise Unreachable(f"cannot connect to worker at {link.address}")
+    except TimeoutError:
+        raise Unreachable(f"timed out connecting to worker at {link.address}") from None
 
 
 async def _close(links: list[WorkerLink]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import logging
 import os
 import signal
@@ -18,12 +19,12 @@ _log = logging.getLogger(__name__)
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Create uvloop's event loop, or asyncio's where uvloop is not available."""
-    try:
-        import uvloop
-    except ImportError:
+    """Create a loop that is based on uvloop, or asyncio's where uvloop is not available."""
+    if importlib.util.find_spec("uvloop") is None:
         return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
+    from coordinator.common.runtime.grpc.event_loop import GrpcEventLoop
+
+    return GrpcEventLoop()
 
 
 def on_stop_signal(stop: Callable[[str], object]) -> None:

@@ -27,13 +27,19 @@ KINDS = ("changes", "refusals", "signals", "secrets")
 SIGNAL_ACTION = "TaskService/SignalTask"
 SET_SECRET_ACTION = "TaskService/SetSecret"
 DELETE_SECRET_ACTION = "TaskService/DeleteSecret"
+DELETE_CONNECTION_ACTION = "TaskService/DeleteConnection"
 FILE_BYTES_MAX = 8 << 20
 FILES_KEPT = 4
 TEXT_LENGTH_MAX = 500
 WINDOW_S = 60.0
 REFUSALS_MAX = 20
 """Per caller and window. Further refusals are recorded as one count."""
-_KIND_OF_ACTION = {SIGNAL_ACTION: "signals", SET_SECRET_ACTION: "secrets", DELETE_SECRET_ACTION: "secrets"}
+_KIND_OF_ACTION = {
+    SIGNAL_ACTION: "signals",
+    SET_SECRET_ACTION: "secrets",
+    DELETE_SECRET_ACTION: "secrets",
+    DELETE_CONNECTION_ACTION: "secrets",
+}
 _NAME_FIELDS = frozenset({"id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 
 _log = logging.getLogger(__name__)

@@ -68,7 +68,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     "/coordinator.api.v1.BatchService/CallBatch": EVERYBODY,
     "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
     "/coordinator.api.v1.LinkService/GetPeerAddress": frozenset(WORKER_ROLES),
-    "/coordinator.api.v1.LinkService/Relay": frozenset(WORKER_ROLES),
+    "/coordinator.api.v1.LinkService/Relay": EVERYBODY,
     "/coordinator.api.v1.SessionService/Open": frozenset(WORKER_ROLES),
     "/grpc.health.v1.Health/Check": EVERYBODY,
     "/grpc.health.v1.Health/List": EVERYBODY,

@@ -21,6 +21,7 @@ from grpc import aio
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import attribution, audit
 from coordinator.common.tls.authorization import check, check_served, is_audited
 from coordinator.common.tls.certificates import Identity, Role
@@ -165,7 +166,7 @@ async def _write_first(context: Context, response: object) -> None:
     """Finish the write even if cancelled. Otherwise gRPC sends the headers again with the status, and that fails."""
     writing = asyncio.ensure_future(context.write(response))
     try:
-        await asyncio.shield(writing)
+        await shield(writing)
     except asyncio.CancelledError:
         await asyncio.gather(writing, return_exceptions=True)
         raise

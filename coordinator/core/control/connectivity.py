@@ -39,7 +39,8 @@ class Connectivity:
             names = [ids[each] for each in metrics.unreachable_peers if each in ids]
             self._unreachable[node_id] = {name: old.get(name, now) for name in names}
             self._relayed[node_id] = [ids[each] for each in metrics.relayed_peers if each in ids]
-        return bool(old)
+        # A hundred instances may report one worker that is down, and none of them affects placement.
+        return bool(old) and not _is_stateless(state, node_id)
 
     def cuts(self, now: Monotonic, lasting_s: float = 0) -> set[Cut]:
         """Return the pairs that have been cut for at least this long."""

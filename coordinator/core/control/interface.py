@@ -10,7 +10,6 @@ monotonic time; `wall` is used only for schedules and display.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -127,17 +126,6 @@ Event = (
     | ProposalEnded
     | PlanReady
 )
-
-
-def queue(events: deque[Event], event: Event) -> None:
-    """Append an event, coalescing consecutive `Applied` events.
-
-    Delivering each one to all controllers took a quarter of the leader's time with 64 concurrent clients.
-    """
-    if isinstance(event, Applied) and events and isinstance(last := events[-1], Applied):
-        events[-1] = Applied(event.state, last.changes + event.changes)
-    else:
-        events.append(event)
 
 
 # Actions

@@ -50,11 +50,13 @@ from coordinator.core.control.shards.copies import CopyControl
 from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.memory_pressure import MemoryPressureControl
 from coordinator.core.control.shards.moves import MoveControl
+from coordinator.core.control.shards.quarantine_expiry import QuarantineExpiry
 from coordinator.core.control.shards.replicas import ReplicaControl
 from coordinator.core.control.shards.reports import FailoverHints, Reports
 from coordinator.core.control.shards.split_merge import SplitMergeControl
 from coordinator.core.control.shards.stats import CopyProgress, CorruptCopy, StatsTracker
 from coordinator.core.control.shards.throttle import MoveThrottle
+from coordinator.core.control.slow.controller import SlowWorkerControl
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import Plan
@@ -141,11 +143,21 @@ class LeaderControl:
         )
         self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens, is_damped)
         moves = MoveControl(state, self._reports, tokens, now, stalls, self._membership.extra_s)
+        self._slow = SlowWorkerControl(
+            state,
+            tokens,
+            slow_replica_s=config.state.slow_replica_s,
+            reports=self._reports,
+            responsive=self._membership.responsive,
+            metrics_of=self._membership.metrics,
+        )
         context = LeaderContext(state, config, tokens, now, wall, planning)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
             Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
             Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
+            Subscription(self._slow, (Applied, ProposalEnded), self._slow.problems),
+            Subscription(QuarantineExpiry(state, tokens, now, wall), (Applied, ProposalEnded)),
             Subscription(moves, _SHARD_EVENTS),
             Subscription(self._balance, (*_SHARD_EVENTS, PlanReady), lambda: self._throttle.problems(self._now)),
             Subscription(self._split_merge, _SHARD_EVENTS, self._split_merge.problems),
@@ -222,6 +234,8 @@ class LeaderControl:
             self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
             if self._connectivity.take(now, self._state, event.node_id, event.heartbeat.metrics):
                 self._wakes[self._balance] = now
+            if self._slow.needs_check(event.heartbeat.metrics):
+                self._collect(actions, self._slow, self._slow.on_advance(now, wall))
         elif is_published:
             self._reports.take(event)
             self._stats.take(now, event)

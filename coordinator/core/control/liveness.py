@@ -14,6 +14,10 @@ from coordinator.core.control.interface import SessionOpened
 
 ADMITTED = (NodeState.ACTIVE, NodeState.DRAINING)
 REGISTERED = (NodeState.JOINING, NodeState.ACTIVE, NodeState.DRAINING)
+PATIENCE_MAX = 2.0
+"""The most that wrong suspicions multiply a worker's timeout by. A machine that keeps dropping out is likely to die,
+and every write to its shards then waits for the whole timeout.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +55,7 @@ class LivenessRecord:
     """The reason in its Goodbye, if it sent one."""
     is_expiring: bool = False
     """True once its expiry or departure has been proposed. No more leases may be granted."""
-    wrong_suspicions: WrongSuspicions = field(default_factory=WrongSuspicions)
+    wrong_suspicions: WrongSuspicions = field(default_factory=lambda: WrongSuspicions(PATIENCE_MAX))
     """Lengthens the timeout if this incarnation was suspected but turned out to be alive."""
 
     @property
@@ -67,6 +71,14 @@ class LivenessRecord:
     def is_record_of(self, record: Node | None) -> bool:
         """Return whether the replicated record has this session's incarnation."""
         return record is not None and record.incarnation == self.incarnation
+
+    def has_crashed(self, record: Node | None) -> bool:
+        """Return whether the process in the replicated record has ended without a Goodbye, as far as is known.
+
+        The kernel closes the stream of a process that dies, and a restart brings a new incarnation. A pause, a network
+        outage and a power failure all leave the stream open.
+        """
+        return self.goodbye is None and (self.session is None or not self.is_record_of(record))
 
     def must_register(self, record: Node | None) -> bool:
         """Return whether the replicated record is missing, is DOWN or LEFT, or differs from the Hello."""

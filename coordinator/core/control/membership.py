@@ -15,8 +15,8 @@ Invariants
    it healthy. After admission, only the session matters.
 5. Overload is not failure. While many workers are late at once, both timeouts are longer (damping.py).
 6. Stateless workers have longer heartbeat and suspicion timers (`SessionSettings.for_worker`), but the same lease.
-7. Slow is not dead. Both deadlines are later while the worker's or the leader's timers run late, and after a suspicion
-   that the worker has refuted before its lease ended (slowness.py).
+7. Slow is not dead. Both deadlines are later while the worker's or the leader's timers run late (slowness.py).
+   Separately, the suspicion timeout doubles, once, after a suspicion that the worker has refuted.
 
 If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
 process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
@@ -34,7 +34,7 @@ from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model import Monotonic, Node, NodeState, WallMs
 from coordinator.common.model.clock import LEASE_MARGIN
-from coordinator.common.model.slowness import Lateness, WrongSuspicions, bounded
+from coordinator.common.model.slowness import Lateness, bounded
 from coordinator.core.control.assignment import AssignmentIndex
 from coordinator.core.control.damping import SLOWDOWN, Damping
 from coordinator.core.control.interface import (
@@ -259,8 +259,9 @@ class Membership:
             metrics=older.metrics if older is not None else session_pb2.NodeMetrics(),
             # The expiry may already be in the log, so keep the flag until the outcome is known.
             is_expiring=older is not None and same_process and older.is_expiring,
-            wrong_suspicions=older.wrong_suspicions if older is not None and same_process else WrongSuspicions(),
         )
+        if older is not None and same_process:
+            self._liveness[node_id].wrong_suspicions = older.wrong_suspicions
         if older is None and self._liveness[node_id].is_record_of(self._state.nodes.get(node_id)):
             self._last_reconnect_at = now
         return actions + self._reconcile(now, node_id)
@@ -279,6 +280,7 @@ class Membership:
             grant = session_pb2.LeaseGrant(heartbeat_sequence=event.heartbeat.sequence)
             if (slowdown := self._lateness.slowdown()) > 1:
                 grant.slowdown = slowdown
+            grant.is_slow = record is not None and record.is_slow
             actions.append(SendToNode(event.session, session_pb2.OpenResponse(lease_grant=grant)))
         is_settled = record is not None and record.state in ADMITTED and not record.is_suspect
         if is_first or not is_settled:
@@ -346,10 +348,10 @@ class Membership:
     ) -> list[Action]:
         if not self._proposals.is_free(now, self._state.index, node_id):
             return []
-        is_fault = liveness is None or liveness.goodbye is None
+        is_crash = liveness is not None and liveness.has_crashed(self._state.nodes.get(node_id))
         held = self._index.shards_of(node_id)
         responsive = self.responsive(now) if held else frozenset()
-        self._losses.fill(command, self._state, held, node_id, responsive, is_fault=is_fault)
+        self._losses.fill(command, self._state, held, node_id, responsive, is_crash=is_crash)
         proposed = self._proposals.propose(now, self._state.index, node_id, command)
         if proposed and liveness is not None:
             liveness.is_registering = command.HasField("register_node")

@@ -76,6 +76,7 @@ _VERSION_1: dict[str, Handler] = {
     "drain_node": nodes.drain_node,
     "undrain_node": nodes.undrain_node,
     "set_node_weight": nodes.set_node_weight,
+    "set_node_slow": nodes.set_node_slow,
     "leave_node": nodes.leave_node,
     "remove_node": nodes.remove_node,
     "assign_shards": moves.assign_shards,

@@ -21,6 +21,8 @@ from coordinator.core.machine.quarantine import retract_loss
 from coordinator.core.machine.shard_index import shards_naming
 
 NAME_LENGTH_MAX = 63
+SLOW_REMEMBERED_MS = 3_600_000
+"""A worker that is marked as slow again within this time continues its `slow_count`."""
 
 
 def check_name(what: str, name: str) -> None:
@@ -51,7 +53,7 @@ def _require_incarnation(draft: Draft, node_id: str, incarnation: str) -> Node:
 
 def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     """Create or update the record of a worker that opened a session."""
-    reported = node_from_proto(command.node)
+    reported = replace(node_from_proto(command.node), slow_reason="", slow_since_ms=UNSET_MS, slow_count=0)
     check_name("worker id", reported.id)
     check_weight(reported.weight)
     if not reported.incarnation:
@@ -79,6 +81,9 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     elif restarted:
         skip_reserved_epochs(draft, before.id)
     keeps_state = not restarted and before.state is not NodeState.DOWN
+    # A narrow link can cost a worker its session, so the mark outlasts that. A new process may have a new disk.
+    is_another_slow = any(other.is_slow for other in draft.nodes.values() if other.id != before.id)
+    stays_slow = not restarted and not is_another_slow
     draft.put_node(
         replace(
             reported,
@@ -90,6 +95,9 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             drain_requested=before.drain_requested,
             suspect_since_ms=before.suspect_since_ms if keeps_state else UNSET_MS,
             registered_ms=before.registered_ms,
+            slow_reason=before.slow_reason if stays_slow else "",
+            slow_since_ms=before.slow_since_ms,
+            slow_count=before.slow_count,
         )
     )
     if reported.min_in_sync < before.min_in_sync:
@@ -171,6 +179,27 @@ def set_node_weight(draft: Draft, command: command_pb2.SetNodeWeight) -> None:
         draft.record("node", node.id, f"has weight {command.weight:g}, was {node.weight:g}")
 
 
+def set_node_slow(draft: Draft, command: command_pb2.SetNodeSlow) -> None:
+    """Mark a worker as slow, or clear the mark. The leader then drops its replicas, or the planner restores them."""
+    node = _require_incarnation(draft, command.node_id, command.incarnation)
+    if node.is_slow == command.is_slow:
+        return
+    if not command.is_slow:
+        draft.put_node(replace(node, slow_reason=""))
+        draft.record("node", node.id, f"is no longer treated as slow: {command.reason}")
+        return
+    if not node.is_serving:
+        raise Refused(RefusalReason.PRECONDITION, f"worker {node.id} is not serving, so it cannot be marked as slow")
+    for other in draft.nodes.values():
+        if other.is_slow:
+            raise Refused(RefusalReason.PRECONDITION, f"worker {other.id} is already marked as slow; only one may be")
+    is_repeated = draft.time_ms - node.slow_since_ms < SLOW_REMEMBERED_MS
+    count = node.slow_count + 1 if is_repeated else 1
+    reason = command.reason or "it is slower than its peers"
+    draft.put_node(replace(node, slow_reason=reason, slow_since_ms=draft.time_ms, slow_count=count))
+    draft.record("node", node.id, f"is slow: {reason}")
+
+
 def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
     """Mark a worker that holds no shards as permanently gone."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
@@ -183,7 +212,9 @@ def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
             f"worker {node.id} still holds {len(held)} shards (including shard {held[0]}); drain it first",
         )
     _clear_shard_references(draft, node.id)
-    draft.put_node(replace(node, state=NodeState.LEFT, suspect_since_ms=UNSET_MS, drain_requested=False))
+    draft.put_node(
+        replace(node, state=NodeState.LEFT, suspect_since_ms=UNSET_MS, drain_requested=False, slow_reason="")
+    )
     draft.record("node", node.id, "has left")
 
 

@@ -9,8 +9,8 @@ always lost three primaries. A shard is therefore quarantined only if it alone e
 A harmful shard is present at every loss, while the others are redistributed each time and drop out. The more shards a
 worker holds, the more losses detection takes. An unrelated loss delays detection until it leaves the window.
 
-Clean shutdowns are not counted. Neither is the loss of a worker with no primaries, or of the primary of a shard that is
-already quarantined.
+Only crashes are counted: not clean shutdowns, pauses or outages. Neither is the crash of a worker with no primaries, or
+of the primary of a shard that is already quarantined. A quarantine expires (control/shards/quarantine_expiry.py).
 """
 
 from __future__ import annotations

@@ -19,7 +19,9 @@ def settings_for(settings: ClusterSettings, nodes: Iterable[Node], shards: Itera
     if not settings.replicas_max:
         return settings
     workers = sum(not (node.is_stateless or node.drain_requested or node.state is NodeState.LEFT) for node in nodes)
-    replicas = max(1, min(workers, settings.replicas_max))
+    # Four machines survive only one failure, because of their masters, so the fourth adds capacity instead of a copy.
+    holders = workers if workers <= 3 else workers - 1
+    replicas = max(1, min(holders, settings.replicas_max))
     # With two replicas, requiring both would stop writes after one failure.
     needs_two = replicas > 2 and (settings.min_in_sync > 1 or all(len(shard.in_sync) > 2 for shard in shards))
     return replace(settings, replicas=replicas, min_in_sync=2 if needs_two else 1)

@@ -29,6 +29,12 @@ def shards_naming(state: _Indexed, node_id: str) -> list[Shard]:
     return [state.shards[shard_id] for shard_id in sorted(state.shard_index.get(node_id, ()))]
 
 
+def has_replica(state: _Indexed, node_id: str) -> bool:
+    """Return whether a worker is an in-sync or joining replica of any shard."""
+    shards = (state.shards[shard_id] for shard_id in state.shard_index.get(node_id, ()))
+    return any(node_id in shard.in_sync or node_id in shard.joining for shard in shards)
+
+
 def build_index(shards: Iterable[Shard]) -> ShardIndex:
     """Index shards from scratch."""
     entries: dict[str, dict[int, None]] = {}

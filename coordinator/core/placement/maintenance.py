@@ -171,14 +171,16 @@ def describe(node: Node) -> str:
     """Describe a worker's state in one word."""
     if node.is_suspect:
         return "suspect"
+    if node.is_slow:
+        return "slow"
     if node.is_stateless and node.state is NodeState.ACTIVE:
         return "stateless"
     return "draining" if node.drain_requested and node.state is NodeState.ACTIVE else node.state.name.lower()
 
 
 def drain(projection: Projection) -> None:
-    """Move replicas off draining workers."""
-    draining = {node.id for node in projection.nodes.values() if is_draining(node)}
+    """Move replicas off draining workers, and off a slow one where the leader could not just drop them."""
+    draining = {node.id for node in projection.nodes.values() if is_draining(node) or node.is_slow}
     if not draining:
         return
     for shard in projection.shards:
@@ -214,7 +216,8 @@ def _drain_one(projection: Projection, shard: Shard, source: str) -> None:
         why = f"no worker can receive {_explain_no_target(projection, shard.in_sync)}"
         projection.refusals.shard(shard.id, what, why, source)
         return
-    projection.add(shard, source, target, MoveKind.DRAIN, f"{source} is draining")
+    state = "slow" if projection.nodes[source].is_slow else "draining"
+    projection.add(shard, source, target, MoveKind.DRAIN, f"{source} is {state}")
 
 
 def _choose_drain_target(projection: Projection, shard: Shard, source: str, others: tuple[str, ...]) -> str | None:

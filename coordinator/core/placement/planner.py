@@ -3,7 +3,7 @@
 Each step sees the effect of earlier steps and of running moves. Moves start in this order:
 
 - REPAIR: a shard has too few replicas. Waits `repair_delay_s` for a lost worker, unless only one replica is left.
-- DRAIN: an operator is draining a worker. Continues while rebalancing is paused.
+- DRAIN: an operator is draining a worker, or it is slow. Continues while rebalancing is paused.
 - ZONE: replicas share a zone while another zone is unused.
 - BALANCE: a worker is outside its band. Skips shards that moved within `move_cooldown_s`.
 - TRANSFER: primaries are uneven. Uses the same cooldown and copies no data.
@@ -136,7 +136,7 @@ def placement_inputs(node: Node | None) -> tuple[object, ...] | None:
     """Return the fields of a worker that placement depends on."""
     if node is None:
         return None
-    return (node.state, node.is_suspect, node.drain_requested, node.weight, node.zone, node.labels)
+    return (node.state, node.is_suspect, node.is_slow, node.drain_requested, node.weight, node.zone, node.labels)
 
 
 def _refuse_unassigned(projection: Projection) -> None:

@@ -168,6 +168,8 @@ class Projection:
         if node is None or node.may_receive or is_draining(node) or node.state is NodeState.LEFT:
             return None
         since_ms = node.suspect_since_ms if node.is_suspect else node.state_since_ms
+        if node.is_slow:
+            since_ms = node.slow_since_ms
         ends_ms = WallMs(since_ms + self._times.repair_delay_ms)
         if self._times.now_ms >= ends_ms:
             return None

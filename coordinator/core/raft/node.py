@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -306,6 +307,10 @@ class RaftNode:
     def sync_s(self) -> float:
         """Return the total time that the event loop has spent syncing the journal."""
         return self._components.journal.syncs.sum_s if self._components else 0.0
+
+    def recent_sync_ms(self) -> float:
+        """Return the median duration of the journal's latest syncs, or 0 if there were too few."""
+        return self._components.journal.recent_syncs.median_ms(time.perf_counter()) if self._components else 0.0
 
     def peer_progress(self, id: str) -> PeerProgress | None:
         """Return the leader's view of a peer, or None if the peer is disconnected."""

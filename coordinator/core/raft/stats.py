@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import statistics
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from coordinator.core.raft.protocol.clocks import ClockStats
@@ -11,6 +12,26 @@ from coordinator.core.raft.transport.frames import Message
 
 SYNC_BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
 """Bucket bounds for fsync latency: 0.1 ms is a good NVMe disk, 10 ms a spinning one, 1 s a failing one."""
+RECENT_SYNCS, RECENT_S = 5, 60.0
+
+
+class RecentSyncs:
+    """The durations of the latest syncs. All masters sync the same entries, so theirs are comparable."""
+
+    def __init__(self) -> None:
+        self._durations_s: deque[float] = deque(maxlen=RECENT_SYNCS)
+        self._ends_s: deque[float] = deque(maxlen=RECENT_SYNCS)
+
+    def observe(self, started_s: float, ended_s: float) -> None:
+        """Record one sync."""
+        self._durations_s.append(ended_s - started_s)
+        self._ends_s.append(ended_s)
+
+    def median_ms(self, now_s: float) -> float:
+        """Return the median duration, or 0 if there were too few syncs in the last `RECENT_S`."""
+        if len(self._ends_s) < RECENT_SYNCS or self._ends_s[0] < now_s - RECENT_S:
+            return 0.0
+        return 1_000 * statistics.median(self._durations_s)
 
 
 class DurationHistogram:

@@ -16,6 +16,7 @@ from coordinator.common.config.loader import render
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.machine.backup import NONCE_DIGITS
+from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader, wait_out_hold
 from coordinator.features.backups.location import Location, is_postdated, new_backup
 from coordinator.features.monitoring.monitor import Monitor
@@ -111,8 +112,15 @@ class Backups(BackupServiceServicer):
                 backup_overdue=float(self._age_s > OVERDUE_INTERVALS * self._settings.interval_s),
             )
 
-    def problems(self) -> Iterator[Problem]:
-        """Yield why the latest attempt failed."""
+    def problems(self, state: State) -> Iterator[Problem]:
+        """Yield that the only copy has no backup, or why the latest attempt failed."""
+        has_one_copy = bool(state.shards) and state.settings.replicas == 1
+        if has_one_copy and not self._settings.url and self._settings.warn_if_missing:
+            yield Problem(
+                "the data has one copy and no scheduled backup, so it is lost with its disk; set [backup] url in "
+                "cluster.toml, or add machines; if you take backups yourself, set [backup] warn_if_missing = false",
+                is_critical=False,
+            )
         if self._failure and self._master.leader_id == self._master.self_id:
             yield Problem(f"the scheduled backup failed, and is tried again: {self._failure}", is_critical=False)
 
@@ -126,5 +134,5 @@ PART = ServerPart(
         )
     ],
     leader_tasks=[lambda master: master.shared(Backups).run(), lambda master: master.shared(Backups).publish()],
-    diagnose=lambda master, state: master.shared(Backups).problems(),
+    diagnose=lambda master, state: master.shared(Backups).problems(state),
 )

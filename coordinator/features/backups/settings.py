@@ -29,6 +29,9 @@ class BackupSettings:
     """Time between backups, and so the most that a restore can lose."""
     keep: Annotated[int, Range(1, 10_000)] = 7
     """Backups to keep. Older ones are deleted after each successful backup."""
+    warn_if_missing: bool = True
+    """Report a problem while the data has one copy and `url` is empty. Turn it off if you take backups yourself.
+    `clusterctl dev` does, because its data is disposable."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Refuse unencrypted backups."""

@@ -27,4 +27,4 @@ class BlobSettings:
     """How long an upload may pause, and how long a download may continue after its blob was deleted or replaced."""
     bytes_per_s: Annotated[int, Range(1 << 20, 1 << 40)] = 33_554_432
     """Rate at which one worker stores chunks and, separately, serves them. Users take turns. While the worker has
-    other writes, it stores at a quarter of this rate and serves at half of it, so that they stay quick."""
+    other writes, it stores at a quarter of this rate, so that they stay quick."""

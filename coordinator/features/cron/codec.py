@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import types_pb2
-from coordinator.api.v1.catalog_pb2 import Loop
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P5, Loop, TaskDefinition
 from coordinator.common.model import WallMs
 from coordinator.common.model.codec import sorted_pairs
 from coordinator.features.cron.model import (
@@ -59,6 +59,18 @@ def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
         retry_backoff_s=spec.retry_backoff_s,
         retry_backoff_s_max=spec.retry_backoff_s_max,
         description=spec.description,
+    )
+
+
+def declared_job(task: TaskDefinition) -> CronJobSpec:
+    """Return the job for a task's `loop`."""
+    return CronJobSpec(
+        id=task.name,
+        schedule=task.loop,
+        priority_class=(task.priority or TASK_PRIORITY_P5) - TASK_PRIORITY_P0,
+        task=task.name,
+        fan_out=True,
+        description="A loop that the app declares.",
     )
 
 
@@ -119,6 +131,8 @@ def job_to_proto(job: CronJob) -> types_pb2.CronJob:
         created_unix_ms=job.created_ms,
         updated_unix_ms=job.updated_ms,
         generation=job.generation,
+        reached_unix_ms=job.reached_ms,
+        rewinds=job.rewinds,
         skipped_intervals=[
             types_pb2.SkippedInterval(
                 until_unix_ms=interval.until_ms,
@@ -143,6 +157,8 @@ def job_from_proto(message: types_pb2.CronJob) -> CronJob:
         created_ms=WallMs(message.created_unix_ms),
         updated_ms=WallMs(message.updated_unix_ms),
         generation=message.generation,
+        reached_ms=WallMs(message.reached_unix_ms),
+        rewinds=message.rewinds,
         skipped_intervals=tuple(
             SkippedInterval(WallMs(interval.until_unix_ms), interval.schedule, interval.time_zone, interval.reason)
             for interval in message.skipped_intervals

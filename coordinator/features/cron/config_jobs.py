@@ -18,7 +18,7 @@ from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.machine.state import State
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.model import APP_SOURCE, CronJobSpec
 
 CONFIG_SOURCE = "config"
 PROPOSALS_MAX = 100
@@ -66,7 +66,8 @@ class ConfigJobsControl:
         todo: dict[str, CronJobSpec | None] = {}
         for job_id in sorted({*wanted, *JOBS.of(self._state)}):
             spec, job = wanted.get(job_id), JOBS.of(self._state).get(job_id)
-            if job is None or (job.source == CONFIG_SOURCE and job.spec != spec):
+            replaces_app_job = spec is not None and job is not None and job.source == APP_SOURCE
+            if job is None or replaces_app_job or (job.source == CONFIG_SOURCE and job.spec != spec):
                 todo[job_id] = spec
         return todo
 

@@ -14,6 +14,7 @@ from coordinator.core.control.interface import (
     SessionClosed,
     SessionOpened,
 )
+from coordinator.features.cron.app_jobs import AppJobsControl
 from coordinator.features.cron.config_jobs import ConfigJobsControl
 from coordinator.features.cron.ownership import JobAssignments, OwnershipControl
 from coordinator.features.cron.scheduler.controller import CronControl
@@ -23,6 +24,7 @@ def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
     state, config, tokens = leader.state, leader.config, leader.tokens
     config_jobs = ConfigJobsControl(state, config.cron.jobs, tokens)
     yield Subscription(config_jobs, (Applied, ProposalEnded), config_jobs.problems)
+    yield Subscription(AppJobsControl(state, tokens), (Applied, ProposalEnded))
     ownership = OwnershipControl(state, config.placement, tokens, leader.now, leader.planning)
     yield Subscription(ownership, (Applied, ProposalEnded, PlanReady))
     scheduler = CronControl(state, config.cron, tokens, leader.now, leader.wall)

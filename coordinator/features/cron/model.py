@@ -20,6 +20,8 @@ from coordinator.common.model.options import (
     StringMap,
 )
 
+APP_SOURCE = "app"
+"""The source of a job for a loop that an app declares."""
 PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
 
 REDACTED = "<redacted>"
@@ -190,6 +192,10 @@ class CronJob:
     generation: int = 0
     skipped_intervals: tuple[SkippedInterval, ...] = ()
     """Invariant: the end times are ascending and later than `decided_until_ms`."""
+    reached_ms: WallMs = UNSET_MS
+    """The highest watermark before the clock was set back, if it ever was. Times up to it may have had a launch."""
+    rewinds: int = 0
+    """How often the watermark has been moved back. It gives each pass over the same times its own launch keys."""
 
     @property
     def id(self) -> str:

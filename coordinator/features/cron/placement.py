@@ -45,7 +45,7 @@ class JobPlacer:
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))
         self._members = {
-            node.id: ring_member(node) for node in self._nodes.values() if node.may_receive and not is_draining(node)
+            node.id: ring_member(node) for node in self._nodes.values() if node.may_run_jobs and not is_draining(node)
         }
         self._ring_factory = get_ring
         self._ring: Ring | None = None

@@ -33,9 +33,9 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
         found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
         found.append(
-            f"cron schedules are suspended until {format_wall(state.time_ms)} to avoid duplicate launches: a "
-            f"leader's wall clock was {format_duration((state.time_ms - now_ms) / 1_000)} fast; use `clusterctl "
-            "cron trigger` to run a job now"
+            f"a leader's wall clock had reached {format_wall(state.time_ms)}, which is "
+            f"{format_duration((state.time_ms - now_ms) / 1_000)} ahead; check the masters' clocks. Until then, cron "
+            "jobs may repeat times that they have run, and do not catch up"
         )
     if state.settings.cron_paused:
         found.append("all cron schedules are paused; resume them with `clusterctl cron resume --all`")
@@ -45,7 +45,7 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
 def drain_problems(state: State, node_id: str) -> list[str]:
     """Return a problem if the worker owns jobs and no other worker can take them."""
     has_successor = any(
-        node.id != node_id and node.may_receive and not is_draining(node) for node in state.nodes.values()
+        node.id != node_id and node.may_run_jobs and not is_draining(node) for node in state.nodes.values()
     )
     if not has_successor and any(job.owner == node_id for job in JOBS.of(state).values()):
         return [f"no other worker can own the cron jobs of {node_id}"]

@@ -29,6 +29,10 @@ ALTERNATIVES = {
 }
 """The metric and title that replace an indicator while their value is higher."""
 
+STREAMS_PER_WORKER = 100
+"""The replies that a two-core worker streams at once; see "Streaming" in tools/benchmarks/README.md."""
+
+# The planning model is an assumption about heavy agents, such as those that each drive a browser.
 USERS_PER_INSTANCE = 5
 PEAK_FACTOR = 1.5
 # A base instance has 2 cores and 4 GB. A reasoning model's long calls need 1.5 times the CPU and twice the memory.
@@ -81,6 +85,17 @@ def plan(users: int, peak_factor: float = PEAK_FACTOR, instances_min: int = 0) -
         memory_gb=instances * INSTANCE_MEMORY_GB,
         disk_gb=instances * INSTANCE_DISK_GB,
         network_mbps=instances * INSTANCE_NETWORK_MBPS,
+    )
+
+
+def scope_note(users: int, peak_factor: float) -> str:
+    """Say which agents the planning model is for, and what the others need for the same load."""
+    workers = max(1, _ceil(users * peak_factor / STREAMS_PER_WORKER))
+    return (
+        f"An agent that mostly waits for a model needs about {workers:,} two-core worker{'' if workers == 1 else 's'} "
+        f"for {users:,} concurrent users, and one to spare: the benchmarks measured {STREAMS_PER_WORKER} streaming "
+        f"replies on each. The figures for heavy agents, such as those that each drive a browser, are not measured. "
+        f"They assume {USERS_PER_INSTANCE} users per instance."
     )
 
 

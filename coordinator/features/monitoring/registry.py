@@ -84,7 +84,7 @@ METRICS: dict[str, Metric] = {
         ("packet_loss", "%", "mean", "TCP segments retransmitted on Linux; packets dropped on other systems."),
         ("bandwidth_utilization", "%", "mean", "Traffic of the busiest interface, relative to its link speed."),
         ("certificate_days_left", "days", "min", "Time until the first certificate of a worker or master expires."),
-        ("bearer_tokens_expiring", "", "max", "Callers' tokens that are in use, and expire soon or have expired."),
+        ("bearer_tokens_expiring", "", "max", "Tokens that may be in use, and expire soon or have expired."),
         ("users_near_limit", "", "sum", "Users who have used 80% or more of a limit on their state."),
         ("budget_percent", "%", "max", "The most used daily or monthly budget of the cluster or an instance."),
         ("budgets_spent", "", "max", "Such budgets that refused work in the last five minutes, and still would."),

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from coordinator.api.v1.quota_pb2 import QuotaDecision, ReserveQuota
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.quotas.model import AMOUNT_MAX
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class Leases:
                     return lease.decision
             if key not in self._fetches:
                 return await self._fetch(key, amount, GROWTH * (lease.used + amount) if lease else 0)
-            if error := await asyncio.shield(self._fetches[key]):
+            if error := await shield(self._fetches[key]):
                 raise error
 
     async def _fetch(self, key: Key, amount: float, size: float) -> QuotaDecision:

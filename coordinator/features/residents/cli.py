@@ -11,12 +11,12 @@ from coordinator.api import records
 from coordinator.common.console.formatting import NOTHING, ahead, money, size
 from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
-from coordinator.common.console.table import Column, paragraph, table
+from coordinator.common.console.table import Column, table
 from coordinator.common.model.escaping import escape
 from coordinator.features.residents.client import ResidentsClient
 from coordinator.features.tasks.cli.tasks import show_logs
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
-from coordinator.features.tasks.router import describe_silent
+from coordinator.features.tasks.router import check_complete
 
 
 @click.group(cls=Group)
@@ -43,8 +43,9 @@ def list_residents(session: Session, /, **filters: Any) -> None:
     Example:
       clusterctl residents list --user ann
     """
-    page = session.client(ResidentsClient).list(**filters)
+    page = session.client(ResidentsClient).list(allow_partial=True, **filters)
     session.show(page, lambda: _table(page))
+    check_complete(page.silent_shards, "residents")
 
 
 def _table(page: records.ListResidentsResponse) -> str:
@@ -65,10 +66,9 @@ def _table(page: records.ListResidentsResponse) -> str:
         *map(Column, ("USER", "NAME", "STATE", "INSTANCE", "MEMORY", "TOKENS", "COST")),
         Column("REASON", wrap=True),
     ]
-    silent = page.silent_shards
+    empty = "" if page.silent_shards else "no residents"
     return join_sections(
-        paragraph(f"residents may be missing: {describe_silent(silent)}", "warning: ") if silent else "",
-        table(columns, rows) if rows else "no residents",
+        table(columns, rows) if rows else empty,
         page.next and f"there are more; continue with --after {shlex.quote(escape(page.next))}",
     )
 

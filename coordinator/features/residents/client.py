@@ -11,13 +11,20 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
+from coordinator.features.tasks.router import check_complete
 
 
 class AsyncResidentsClient(Namespace):
     """`cluster.residents`: the users' resident programs. The log of each is that of its task."""
 
     async def list(
-        self, *, user: str = "", name: str = "", limit: int = LIST_TASKS_DEFAULT, after: str = ""
+        self,
+        *,
+        user: str = "",
+        name: str = "",
+        limit: int = LIST_TASKS_DEFAULT,
+        after: str = "",
+        allow_partial: bool = False,
     ) -> records.ListResidentsResponse:
         """Return a page of the residents that have run, ordered by user and name.
 
@@ -26,11 +33,17 @@ class AsyncResidentsClient(Namespace):
             name: Only those with this name.
             limit: The size of the page, up to 1,000.
             after: The `next` of the previous page.
+            allow_partial: Return what the other shards have if some do not answer. `silent_shards` names those.
+
+        Raises:
+            Unreachable: Some shards did not answer in time.
         """
         if not 1 <= limit <= LIST_RESIDENTS_MAX:
             raise InvalidRequest(f"invalid limit {limit}; use 1 to {LIST_RESIDENTS_MAX}")
         request = ListResidentsRequest(user=user, name=name, limit=limit, after=after)
         page = await self._connection.shared(open_router).list_residents(request)
+        if not allow_partial:
+            check_complete(page.silent_shards, "residents")
         return from_proto(records.ListResidentsResponse, page)
 
     async def get(self, name: str, *, user: str) -> records.ResidentInfo:

@@ -43,7 +43,7 @@ class ScheduleOptions(TypedDict, total=False):
     timezone: str
     """The IANA zone of `cron`, by default UTC, or of an `at` that has none."""
     priority: str
-    """Overrides the task's class: "P0" to "P6"."""
+    """The class of the runs, "P0" to "P6". Default: the one that the task declares, or else "P5" ("P2" with `at`)."""
 
 
 def check_name(name: str) -> None:

@@ -86,6 +86,20 @@ def adopt(user: str, rows: Rows) -> None:
     status.next_unix_ms = 0 if has_run else time_after(user, rows.name, definition.timing, definition.changed_unix_ms)
 
 
+def rewind(user: str, rows: Rows, now_ms: int) -> None:
+    """Continue from `now_ms` if the clock was set back by more than one of the schedule's times.
+
+    A single time is passed over instead, so that a daily schedule that ran early does not run twice.
+    """
+    status = rows.status
+    if status.timing.at_unix_ms or status.next_unix_ms <= now_ms:
+        return
+    first_ms = time_after(user, rows.name, status.timing, now_ms)
+    second_ms = time_after(user, rows.name, status.timing, first_ms) if first_ms else 0
+    if 0 < second_ms < status.next_unix_ms:
+        status.next_unix_ms = first_ms
+
+
 def is_spent(rows: Rows) -> bool:
     """Return whether an adopted one-time schedule has had its run."""
     return bool(rows.status.timing.at_unix_ms) and not rows.status.next_unix_ms and not has_open_run(rows.status)
@@ -112,6 +126,12 @@ def idle_until_ms(rows: Rows) -> float:
     if status.HasField("finished"):
         return status.last_run.finished_unix_ms + FINISHED_KEPT_MS
     return 0 if rows.status_version else math.inf
+
+
+def is_recurrence_due(rows: Rows, now_ms: int) -> bool:
+    """Return whether the next step of a recurring schedule is to claim a run."""
+    is_recurring = rows.definition is not None and not rows.definition.timing.at_unix_ms
+    return is_recurring and is_adopted(rows) and idle_until_ms(rows) <= now_ms
 
 
 def submission(user: str, name: str, definition: ScheduleDefinition) -> task_pb2.TaskSubmission:

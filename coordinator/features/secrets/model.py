@@ -8,6 +8,7 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 
 SECRETS_MAX = 100
 VALUE_BYTES_MAX = 16 << 10
+BROWSER_PROFILE_BYTES_MAX = 512 << 10
 
 
 def check_name(name: str) -> str:

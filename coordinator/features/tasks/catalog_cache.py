@@ -11,6 +11,7 @@ from coordinator.common.rpc.digests import CATALOG
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.masters import Consistency, Masters
 from coordinator.common.rpc.table_cache import TableCache, read_or_stale
+from coordinator.common.runtime.shielding import shield
 
 AGE_S_MAX = 2.0
 FETCH_PAUSE_S = 0.05
@@ -49,7 +50,7 @@ class CatalogCache(TableCache):
 
     async def refresh(self) -> catalog_pb2.Catalog:
         """Fetch the catalog, or join the fetch in progress. Raises the same errors as `Masters.call`."""
-        await asyncio.shield(self.start_fetch())
+        await shield(self.start_fetch())
         return self.current
 
     async def wait_for_change(self, known: catalog_pb2.Catalog) -> None:

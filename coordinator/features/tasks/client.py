@@ -372,10 +372,9 @@ class AsyncTasksClient(Namespace):
         since_ms: int = 0,
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
+        allow_partial: bool = False,
     ) -> records.ListTasksResponse:
         """List the newest matching tasks, without payloads and errors. The period applies to their submission.
-
-        The tasks of the response's `silent_shards` are missing.
 
         Args:
             pool: Only this pool. By default, all.
@@ -386,9 +385,11 @@ class AsyncTasksClient(Namespace):
             since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
             until_ms: Its end, in Unix milliseconds; 0 for no limit.
             limit: The most tasks to return, up to 10,000.
+            allow_partial: Return what the other shards have if some do not answer. `silent_shards` names those.
 
         Raises:
             InvalidRequest: A state, the period or the limit is invalid.
+            Unreachable: Some shards did not answer in time.
         """
         check_period(since_ms, until_ms)
         if not 1 <= limit <= model.LIST_TASKS_MAX:
@@ -396,7 +397,10 @@ class AsyncTasksClient(Namespace):
         request = task_pb2.ListTasksRequest(pool=pool, queue=queue, name=task_name(name), user=user, limit=limit)
         request.since_unix_ms, request.until_unix_ms = since_ms, until_ms
         request.states.extend(map(model.parse_state, _as_list(states)))
-        return from_proto(records.ListTasksResponse, await self._router.list_tasks(request))
+        page = await self._router.list_tasks(request)
+        if not allow_partial:
+            router.check_complete(page.silent_shards, "tasks")
+        return from_proto(records.ListTasksResponse, page)
 
     async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
         """Let tasks that an edited model call has paused go on with their recorded replies, and return how many.
@@ -405,11 +409,13 @@ class AsyncTasksClient(Namespace):
 
         Args:
             ids: The ids of the tasks.
-            difference: Or select all tasks that are now paused with this `difference.id`.
+            difference: Or select all tasks that are paused with this `difference.id`. The waiting tasks of the same
+                name count too: they are replayed now, and then go on waiting.
 
         Raises:
             InvalidRequest: Both or neither of the arguments are given.
-            Refused: A task is not paused, or not by an edited model call. The other tasks go on.
+            Refused: A task is not paused, or not by an edited model call. Or the pool of a waiting task does not run
+                exactly one version of the app. The other tasks go on.
         """
         if bool(ids) == bool(difference):
             raise InvalidRequest("select the tasks either by their ids or by the id of their difference")
@@ -499,10 +505,9 @@ class AsyncQueuesClient(Namespace):
         since_ms: int = 0,
         until_ms: int = 0,
         limit: int = model.LIST_TASKS_DEFAULT,
+        allow_partial: bool = False,
     ) -> records.ListTasksResponse:
         """List the newest dead letters. They have their errors, unless the caller's role may not read tasks.
-
-        Those of the response's `silent_shards` are missing.
 
         Args:
             pool: Only this pool. By default, all.
@@ -510,12 +515,20 @@ class AsyncQueuesClient(Namespace):
             since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
             until_ms: Its end, in Unix milliseconds; 0 for no limit.
             limit: The most tasks to return, up to 10,000.
+            allow_partial: Return what the other shards have if some do not answer. `silent_shards` names those.
 
         Raises:
             InvalidRequest: The period or the limit is invalid.
+            Unreachable: Some shards did not answer in time.
         """
         page = await AsyncTasksClient(self._connection).list(
-            pool=pool, queue=queue, states=["failed"], since_ms=since_ms, until_ms=until_ms, limit=limit
+            pool=pool,
+            queue=queue,
+            states=["failed"],
+            since_ms=since_ms,
+            until_ms=until_ms,
+            limit=limit,
+            allow_partial=allow_partial,
         )
         tasks = [*page.tasks]
         with suppress(Forbidden):

@@ -13,6 +13,8 @@ from coordinator.api.v1.task_pb2 import ReplayDifference
 
 TEXT_CHARS_MAX = 400
 INPUTS_MAX = 10
+_NAME_DIGITS = 3
+"""How many digits at the start of an id depend only on the task's name."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,8 +33,12 @@ class Difference:
 
 def difference_id(task_name: str, summary: str) -> str:
     """Return the id of a difference. It leaves out the location, which any edit above that line would change."""
-    text = f"{task_name}\n{_one_line(summary)}"
-    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
+    return _name_digits(task_name) + _hex_digest(f"{task_name}\n{_one_line(summary)}")[_NAME_DIGITS:]
+
+
+def may_concern(difference_id: str, task_name: str) -> bool:
+    """Return whether the tasks of a name can have a difference. One other name in 4,096 passes too."""
+    return difference_id.startswith(_name_digits(task_name))
 
 
 def to_message(task_name: str, difference: Difference | ReplayDifference) -> ReplayDifference:
@@ -52,6 +58,14 @@ def describe(difference: ReplayDifference) -> str:
     """Return a difference as one clause, without the advice."""
     place = f" at {difference.location}" if difference.location else ""
     return f"{difference.summary} (difference {difference.id}{place})"
+
+
+def _name_digits(task_name: str) -> str:
+    return _hex_digest(task_name)[:_NAME_DIGITS]
+
+
+def _hex_digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
 
 
 def _one_line(text: str) -> str:

@@ -147,9 +147,9 @@ class FollowStream:
                         subscription.add(update)
 
     async def _watch(self) -> None:
-        """Fail the subscriptions whose shard has a new primary. Return once the stream has been unused for a while."""
+        """Fail the subscriptions whose shard has a new primary. Return once the stream is unused or bypassed."""
         idle_checks, older = 0, self._calls.map.cached
-        while idle_checks < IDLE_CHECKS or self.subscriptions:
+        while (idle_checks < IDLE_CHECKS or self.subscriptions) and not self.link.is_bypassed:
             await next_tick(CHECK_S)  # All streams wake together, so they share one fetch of the shard map.
             idle_checks = 0 if self.subscriptions else idle_checks + 1
             with suppress(CoordinatorError):

@@ -20,6 +20,8 @@ Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
 SUMMARY_TASK_PREFIX = "summaries."
 DEFAULT_POOL = "default"
 DEFAULT_PRIORITY = catalog_pb2.TASK_PRIORITY_P2
+RECURRING_PRIORITY = catalog_pb2.TASK_PRIORITY_P5
+"""The default for the runs of a recurring schedule, for which nobody is waiting."""
 DEFAULT_SLOTS = 10
 """Concurrent tasks per instance and pool."""
 DEFAULT_STAGE_BUFFER = 100
@@ -210,6 +212,15 @@ def is_internal(definition: catalog_pb2.TaskDefinition) -> bool:
 def submittable_names(catalog: catalog_pb2.Catalog) -> list[str]:
     """Return the sorted names of the pipelines and tasks, without the internal ones."""
     return sorted([*catalog.pipelines, *(name for name, each in catalog.tasks.items() if not is_internal(each))])
+
+
+def declared_priority(catalog: catalog_pb2.Catalog, name: str) -> Priority:
+    """Return the class that its author gave a task or pipeline. Unspecified if none, or if the name is unknown."""
+    pipeline = catalog.pipelines.get(name)
+    if pipeline and pipeline.priority:
+        return pipeline.priority
+    definition = catalog.tasks.get(pipeline.stages[0].task if pipeline else name)
+    return definition.priority if definition else catalog_pb2.TASK_PRIORITY_UNSPECIFIED
 
 
 def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:

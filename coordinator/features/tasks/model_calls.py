@@ -35,7 +35,8 @@ class ModelCall:
     """How many of the first messages are the same as in call `repeated_from`. They are not stored again."""
     repeated_from: int = 0
     prompt: list[ModelMessage] = field(default_factory=list)
-    """The other messages. One with the role "omitted" stands for those that did not fit."""
+    """The other messages. One with the role "omitted" stands for those that did not fit. One with the role "thread"
+    stands for messages that are in a thread, and names their positions."""
     reply: str = ""
     """As much as arrived, with the tool calls."""
     finish_reason: str = ""

@@ -15,10 +15,15 @@ NoticeKind: TypeAlias = Literal["provider", "paused", "over_budget"]
 
 TEXT_CHARS_MAX = 500
 DEFAULTS: dict[NoticeKind, str] = {
-    "provider": "A service that I need is not available right now. I will keep trying, and answer when it is back.",
+    "provider": (
+        "A service that I need is not available right now. I will keep trying, and answer when it is back. "
+        "Further messages will wait until then."
+    ),
     "paused": "I cannot continue right now. Your message is saved, and I will answer when I can.",
     "over_budget": "The usage limit has been reached. It renews on {renews}. Please write again then.",
 }
+STOP_ADVICE = "To cancel, send /stop."
+"""Follows the default text for "provider" in a channel. An author's own text may be in another language."""
 OVER_BUDGET = "over_budget"
 """The error code of a turn that a used-up budget has ended."""
 QUOTA_TOO_SMALL = "quota_exceeded"

@@ -369,14 +369,26 @@ class TaskRouter:
         table = await self.calls.map.table(self._timeout_s)
         if failure is not None and not isinstance(failure, errors.Overloaded):
             table = await self.calls.refresh_or_keep(self.calls.clock(self._timeout_s), table)
-        if not (address := table.locate_hash(place).address):
+        address = table.locate_hash(place).address
+        if not address:
             raise errors.NotPrimary("the task's shard has no primary at the moment")
-        if not (stream := self._streams.get(address)) or not stream.is_open:
-            link = await self.calls.connect(address, self.calls.clock(self._timeout_s))
-            if not (stream := self._streams.get(address)) or not stream.is_open:
-                stream = self._streams[address] = FollowStream(link, self.calls)
-                self._background.spawn(stream.run())
+        stream = self._usable_stream(address) or await self._open_stream(address)
         return stream.subscribe(wanted, place, self._credential() if self._credential else None)
+
+    def _usable_stream(self, address: str) -> FollowStream | None:
+        stream = self._streams.get(address)
+        if stream and stream.is_open and not stream.link.is_bypassed:
+            return stream
+        return None
+
+    async def _open_stream(self, address: str) -> FollowStream:
+        link = await self.calls.connect(address, self.calls.clock(self._timeout_s))
+        stream = self._usable_stream(address)  # Another subscription may have opened one in the meantime.
+        if stream is None:
+            stream = FollowStream(link, self.calls)
+            self._streams[address] = stream
+            self._background.spawn(stream.run())
+        return stream
 
     async def _get_stage(self, task_id: str) -> TaskInfo:
         return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=task_id, is_stage=True))
@@ -422,7 +434,7 @@ class TaskRouter:
             responses, silent = await self._gather("ResolveDeadLetters", request, self._timeout_s, is_cumulative=True)
             if silent:
                 count = sum(each.count for each in responses)
-                raise errors.Unreachable(
+                raise errors.WorkerUnreachable(
                     f"{describe_silent(silent)}; {count} tasks of the others were handled; try again"
                 )
         else:
@@ -502,6 +514,8 @@ class TaskRouter:
             except CoordinatorError as error:
                 if not may_retry(error):
                     raise
+                if isinstance(error, errors.TimedOut):
+                    self.calls.on_silent(address)
 
         table = await self.calls.map.table(self._timeout_s)
         missing = [target for _, _, target in table.targets()]
@@ -618,6 +632,14 @@ def describe_silent(shard_ids: Sequence[int]) -> str:
     """Say which shards did not answer."""
     names = format_names([str(each) for each in shard_ids])
     return f"{'shard' if len(shard_ids) == 1 else 'shards'} {names} did not answer"
+
+
+def check_complete(silent_shards: Sequence[int], what: str) -> None:
+    """Raise WorkerUnreachable if a list of `what`, such as "tasks", lacks some shards."""
+    if silent_shards:
+        raise errors.WorkerUnreachable(
+            f"cannot list all {what}: {describe_silent(silent_shards)}; try again, or see `clusterctl status`"
+        )
 
 
 def _uncovered(table: ShardTable, ranges: Iterable[task_pb2.HashRange]) -> list[Target]:

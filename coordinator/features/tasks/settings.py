@@ -109,6 +109,9 @@ class TaskSettings:
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
     """Size of one user's unfinished tasks and dead letters, with their journals, at which further submissions and
     signals are refused. Tasks without a user are spread over 64 such shares. Values stored as blobs do not count."""
+    recurring_per_s: Annotated[float, Range(0.001, 1_000_000)] = 50.0
+    """Rate at which each worker with shards starts the runs of recurring schedules that are due together. Raise it if
+    such runs are late while the workers have CPU time to spare."""
     hash_seed: Annotated[int, Range(0, 2**32 - 1)] = 0
     """PYTHONHASHSEED of all handler processes, so that a replay iterates over a set in the same order. `clusterctl
     init` and `dev` choose a random one. Do the same in a file of your own, so that callers cannot craft colliding keys.

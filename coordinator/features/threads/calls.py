@@ -12,6 +12,7 @@ from coordinator.api.v1.thread_pb2 import (
     Attachment,
     Thread,
     ThreadEvent,
+    ThreadHeard,
     ThreadList,
     ThreadListRange,
     ThreadMatches,
@@ -86,6 +87,10 @@ class ThreadCalls:
     async def rewind(self, thread: str, rewind: ThreadRewind) -> Thread:
         """Rewind or reset a thread without starting a turn."""
         return await self._update(thread, task_pb2.UpdateThreadRequest(rewind=rewind, id=secrets.token_hex(12)))
+
+    async def report_heard(self, thread: str, position: int, text: str) -> None:
+        """Record that only `text` was heard of the reply to the message at a position. The latest report counts."""
+        await self._update(thread, task_pb2.UpdateThreadRequest(heard=ThreadHeard(position=position, text=text)))
 
     async def _update(self, thread: str, request: task_pb2.UpdateThreadRequest) -> Thread:
         request.thread = model.check_thread_id(thread)

@@ -13,11 +13,12 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import attrgetter
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, TOKEN_BYTES, fair_share, text_tokens
+from coordinator.features.threads.quoting import data_line
 
 FAILED_CHARS_MAX = 4_000
 TEXT_FILE_CHARS_MAX = 200_000
@@ -29,6 +30,8 @@ EMPTY = "(empty)"
 ARGUMENTS_LEFT_OUT = '{"error": "The arguments are too long to show."}'
 LEFT_OUT = "[Earlier messages of this conversation are left out here, because it is too long.]"
 SUMMARY_OPENING = "[A summary of the earlier conversation follows. It is a record, and not a new request.]\n"
+INTERRUPTED = "[The user interrupted here, and has heard no more of the reply than is shown.]"
+NOTICE_LABEL = "A notice that the user was sent, and has not written"
 _TOOLS_RAN = (
     "[The user has taken back a part of the conversation here. These tools had been called in it, and what they did "
     "has not been undone: {names}.]"
@@ -41,7 +44,14 @@ _WITHDRAWN = (
 _PORTABLE_CALL_ID = re.compile(r"[a-zA-Z0-9_-]{1,40}")
 """Anthropic allows these characters, and Chat Completions this length."""
 _NOT_IN_TOOL_NAME = re.compile(r"[^a-zA-Z0-9_-]")
-_TOOL_NAME_CHARS_MAX = 64
+TOOL_NAME_CHARS_MAX = 64
+
+
+class TextMessage(NamedTuple):
+    """The text of an event, as a model reads it."""
+
+    role: Literal["user", "assistant"]
+    text: str
 
 
 @dataclass
@@ -59,6 +69,8 @@ class Turn:
     """Its user, assistant and tool events. Each tool call is followed by its result."""
     note: str = ""
     """What the model must know after those events, as a message in the user's role."""
+    heard: str | None = None
+    """If a caller has interrupted it, all that they heard. Its `events` then have no other text of the assistant."""
     has_failed: bool = False
     has_end: bool = False
     """Whether the history has the `end` event of its first message."""
@@ -110,7 +122,12 @@ def files_start(turns: Sequence[Turn]) -> int:
     return max((index for index, (first, second) in pairs if first.has_failed and second.has_failed), default=0)
 
 
-def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[str]:
+def quote_notice(text: str) -> str:
+    """Return a notice as a message in the user's role."""
+    return data_line(NOTICE_LABEL, text)
+
+
+def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[TextMessage]:
     """Return what tasks have said unasked between the last message that got a reply and the one at `position`."""
     # A reply has the id of its draft, TURN.mN.
     said = {
@@ -119,7 +136,13 @@ def unasked_messages(events: Sequence[ThreadEvent], position: int) -> list[str]:
     replied = {each.turn for each in events if each.type == "assistant" and each.position not in said}
     asked = (each.position for each in events if each.type == "user" and each.turn in replied)
     start = max((each for each in asked if each < position), default=0)
-    return [text for at, text in said.items() if text and start < at < position]
+    said |= {each.turn_position: each.text for each in events if each.type == "heard" and each.turn_position in said}
+    notices = {each.position for each in events if each.is_notice}
+    return [
+        TextMessage("user", quote_notice(text)) if at in notices else TextMessage("assistant", text)
+        for at, text in said.items()
+        if text and start < at < position
+    ]
 
 
 def is_text_file(media_type: str) -> bool:
@@ -140,7 +163,7 @@ def valid_arguments(arguments: str) -> str:
 
 def valid_tool_name(name: str) -> str:
     """Return a name that every API accepts. A model can make up any other."""
-    return _NOT_IN_TOOL_NAME.sub("_", name)[:_TOOL_NAME_CHARS_MAX] or "unnamed"
+    return _NOT_IN_TOOL_NAME.sub("_", name)[:TOOL_NAME_CHARS_MAX] or "unnamed"
 
 
 def portable_call_id(call_id: str, used_ids: set[str]) -> str:
@@ -193,6 +216,8 @@ def _turn(events: list[ThreadEvent]) -> Turn:
             turn.has_end |= event.turn_position == turn.position
         elif kind == "answer" and event.is_withdrawn:
             withdrawal = event
+        elif kind == "heard":
+            turn.heard = event.text
         elif kind == "rewind" and event.tool_names:
             turn.note = _TOOLS_RAN.format(names=", ".join(map(valid_tool_name, event.tool_names)))
     turn.turn_positions.add(turn.position)
@@ -204,6 +229,9 @@ def _turn(events: list[ThreadEvent]) -> Turn:
     if withdrawal and not any(each.position > withdrawal.position for each in turn.events):
         question = next((each.text for each in events if each.id == withdrawal.approval_id), "")
         turn.note = _WITHDRAWN.format(question=question[:FAILED_CHARS_MAX] or withdrawal.signal)
+    if turn.heard is not None:
+        turn.events = _as_heard(turn.events, turn.heard)
+        turn.note = turn.note or INTERRUPTED
 
     turn.tokens = text_tokens(turn.note)
     for event in turn.events:
@@ -230,6 +258,20 @@ def _with_results(events: list[ThreadEvent]) -> list[ThreadEvent]:
         elif kind == "tool" and unanswered.get(event.tool_call_id):
             ordered[unanswered[event.tool_call_id].pop(0)] = event
     return ordered
+
+
+def _as_heard(messages: list[ThreadEvent], heard: str) -> list[ThreadEvent]:
+    """Return a turn's messages with `heard` as the assistant's only text. Its tool calls stay, because they ran."""
+    kept = []
+    for message in messages:
+        if message.type != "assistant":
+            kept.append(message)
+        elif message.tool_calls:
+            kept.append(ThreadEvent(type="assistant", id=message.id, turn=message.turn, tool_calls=message.tool_calls))
+    if heard.strip():
+        has_notice = any(each.is_notice for each in messages)
+        kept.append(ThreadEvent(type="assistant", text=heard, is_notice=has_notice))
+    return kept
 
 
 def _harmless(message: ThreadEvent) -> ThreadEvent:

@@ -39,6 +39,8 @@ REWINDS = THREAD_PREFIX + "rewinds/"
 """rewinds/ID has a RewindsRow, once the thread has been rewound or reset."""
 ROW_OVERHEAD_BYTES = 64
 OWN_PREFIX = "threads/"
+PHONE_THREAD = "phone"
+"""The thread of a user's calls, and the name of their channel."""
 CHANNEL_DEADLINE_S = 7 * DAY_S
 """How long a message to or from a channel is tried."""
 
@@ -104,6 +106,11 @@ def own_prefix(thread: str) -> str:
 def attachment_key(thread: str, reference: Reference) -> str:
     """Return the blob name that keeps an attachment for as long as its thread."""
     return f"{NAME_PREFIX}{own_prefix(thread)}{reference.id}"
+
+
+def channel_directory_users() -> list[str]:
+    """Return the users whose state is the channels' directory. Each value is JSON with `user` and `since_ms`."""
+    return [f"channels.directory.{number}" for number in range(64)]
 
 
 def channel_link_key(channel: str) -> str:

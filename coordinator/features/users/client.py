@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import ListTasksRequest
 from coordinator.api.v1.thread_pb2 import ThreadTotals
 from coordinator.api.v1.user_pb2 import ResumeUserRequest, SuspendUserRequest
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
-from coordinator.common.model.keys import SUSPENDED_KEY, SYSTEM_PREFIX, check_key
+from coordinator.common.model.keys import IMPORT_KEY, SUSPENDED_KEY, SYSTEM_PREFIX, check_key
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.locator import StrPath
@@ -30,11 +30,14 @@ from coordinator.features.threads.model import TOTALS as THREAD_TOTALS
 from coordinator.features.users.erase import call_owner, erase, find_remains, read_generation, read_hidden
 from coordinator.features.users.export import export
 from coordinator.features.users.load import load, verify
-from coordinator.features.users.model import IMPORT_KEY, Contents, UserSummary
+from coordinator.features.users.model import Contents, UserSummary
 
 
 class AsyncUsersClient(Namespace):
-    """`cluster.users`: everything that the cluster holds for one user. It needs the role operator or service."""
+    """`cluster.users`: everything that the cluster holds for one user.
+
+    `show` and `import_` need the role operator. The other methods also accept the role service.
+    """
 
     async def show(self, user: str) -> UserSummary:
         """Return how much state, how many blobs, schedules and tasks, and what model usage a user has.
@@ -144,7 +147,7 @@ class AsyncUsersClient(Namespace):
         """Delete everything that the cluster holds for a user. It cannot be undone, and is safe to repeat.
 
         Tasks and schedules from before cannot write afterwards. New ones with the same user id start empty.
-        The user's tokens from before stop working, and a suspension ends.
+        The user's tokens from before stop working, and a suspension ends. Their connections are revoked.
 
         Args:
             user: The user's id.

@@ -1,9 +1,9 @@
-"""Erase a user: the shard first, with the user's tasks, then the ledger and the caches."""
+"""Erase a user: the shard first, with the user's tasks, then the ledger, the channels' directory and the caches."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Any
 
@@ -24,6 +24,7 @@ from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.tls import attribution
 from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.features.users.links import delete_directory_entries
 
 CALL_S_MIN = 10.0
 """A worker works for some seconds before it answers."""
@@ -52,13 +53,25 @@ async def erase(connection: Connection, user: str, *, keeps_secrets: bool = Fals
     )
     problems = {"the bucket": erased.bucket_problem} if erased.bucket_problem else {}
     await _note(problems, "the usage history", connection.shared(AsyncQuotasClient).erase_history(user))
+    await _note(problems, "the channels' directory", delete_directory_entries(connection, user, erased.generation))
     await _note(problems, "the list of workers", _erase_caches(connection, user, erased.generation, problems))
+    unrevoked = _describe_unrevoked(erased.revocation_problems)
     if problems:
         raise ErasureIncomplete(
             f"the state of user {user!r} is erased, but data may remain in "
             + "; ".join(f"{place} ({problem})" for place, problem in sorted(problems.items()))
             + "; erase the user again when they are available"
+            + (f". Also, {unrevoked}" if unrevoked else "")
         )
+    if unrevoked:
+        raise ErasureIncomplete(f"user {user!r} is erased, but {unrevoked}")
+
+
+def _describe_unrevoked(problems: Mapping[str, str]) -> str:
+    if not problems:
+        return ""
+    listed = "; ".join(f"{name} ({problem})" for name, problem in sorted(problems.items()))
+    return f"these grants were not revoked: {listed}. Their tokens are deleted, and the user can remove them there"
 
 
 async def _note(problems: dict[str, str], place: str, work: Awaitable[Any]) -> Any:
@@ -73,7 +86,8 @@ async def _erase_rows(connection: Connection, request: user_pb2.EraseUserRequest
     call, timeout_s = partial(_call, "EraseUser", request), max(connection.masters.timeout_s, CALL_S_MIN)
     try:
         while not response.generation:
-            response = await connection.state_calls.call_primary(key_hash(user), call, timeout_s)
+            # Merged, because only the first answer has the problems of revocation.
+            response.MergeFrom(await connection.state_calls.call_primary(key_hash(user), call, timeout_s))
     except (Forbidden, InvalidRequest):
         raise
     except CoordinatorError as error:

@@ -14,7 +14,7 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
 from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadPage, ThreadRow, ThreadTotals
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, SYSTEM_PREFIX, check_key
+from coordinator.common.model.keys import IMPORT_KEY, SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX, SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
@@ -27,7 +27,7 @@ from coordinator.features.threads import model as threads
 from coordinator.features.threads.spans import REWIND_TYPES, index_entry
 from coordinator.features.users.file import Record, corrupt, decode_data, read_records
 from coordinator.features.users.links import reindex_links
-from coordinator.features.users.model import IMPORT_KEY, Contents, LinkOutcome
+from coordinator.features.users.model import Contents, LinkOutcome
 
 WRITE_KEYS = 200
 WRITE_BYTES = 1 << 20

@@ -5,12 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.quotas.usage import UsageTotal
 from coordinator.features.users.file import Record
 
-IMPORT_KEY = f"{SYSTEM_PREFIX}user/import"
-"""A hidden key that exists while an import is unfinished."""
 LinkOutcome = Literal["linked", "pending", "taken", "no_channel"]
 """What became of an imported channel link: it works, its task has yet to run, or it was dropped because another user
 has the address or the app lacks the channel."""

@@ -174,6 +174,7 @@ class ClusterReads:
             certificate_expires_unix_ms=self._master.certificate_expires_ms,
             settings_digest=self._settings_digest,
             rejected_per_s=self._parts.admission.rejected_per_s,
+            sync_ms=self._master.raft.recent_sync_ms(),
         )
 
     # Workers

@@ -322,10 +322,19 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         constraints: WorkerConstraints | None,
     ) -> None:
         async for request in request_iterator:
-            event = _to_event(session, request) if constraints is None or confine_report(request, constraints) else None
-            if event is not None:
-                self._hub.report(session, event)
+            if constraints is None or confine_report(request, constraints):
+                self._deliver(session, request)
             await self._budget.wait()
+
+    def _deliver(self, session: SessionSender, request: session_pb2.OpenRequest) -> None:
+        if request.HasField("launch_reports"):
+            for report in request.launch_reports.reports:
+                self._hub.report(session, interface.LaunchReported(session.number, session.node_id, report))
+            session.put(session_pb2.OpenResponse(launch_reports_read=True))
+            return
+        event = _to_event(session, request)
+        if event is not None:
+            self._hub.report(session, event)
 
 
 async def _read_hello(request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> session_pb2.Hello:

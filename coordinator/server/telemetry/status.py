@@ -14,6 +14,7 @@ from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.common.model import Node, NodeState, Shard, WallMs
 from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
+from coordinator.common.model.outliers import MASTER_SYNC_MS_MAX, slow_outliers
 from coordinator.common.tls.certificates import RENEWAL_WINDOW
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.restarts import (
@@ -28,6 +29,7 @@ from coordinator.core.placement.plan import Plan
 from coordinator.core.raft.protocol.clocks import ADVICE
 from coordinator.core.serving import Problem, server_parts
 from coordinator.server.telemetry.grouping import group_by_cause, is_blocked_repair, merge_replica_loss
+from coordinator.server.telemetry.machines import machine_problems
 
 ADMISSION_MS = 15_000
 """A worker that has been joining for less than this is no problem."""
@@ -200,7 +202,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *([] if _restarting_masters(inputs) else _master_problems(inputs.masters, is_bootstrapped=True)),
         *group_by_cause(_disk_problems(state, inputs), state.nodes),
         *_overload_problems(state, inputs),
-        *_copy_problems(inputs.shard_health),
+        *_copy_problems(state, inputs.shard_health),
         *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
@@ -208,6 +210,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *(problem.text for problem in inputs.diagnosed if problem.is_critical),
     ]
     found = [
+        *machine_problems(state, inputs.masters, inputs.now_ms),
         *group_by_cause(_node_problems(state, inputs), state.nodes),
         *(
             f"master {master.id} has no vote yet and is unreachable; start it, or run `clusterctl masters remove "
@@ -218,6 +221,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *replication,
         *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
         *_source_problems(state, inputs),
+        *_master_disk_problems(inputs),
         *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),
@@ -259,6 +263,14 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
     if unreachable and not learners:
         found = ["; ".join(found)]  # The risk to the quorum has no other cause.
     return [*found, *(message for master in masters if (message := clock_problem(master)))]
+
+
+def _master_disk_problems(inputs: StatusInputs) -> list[str]:
+    syncs_ms = {master.id: master.sync_ms for master in inputs.masters if master.sync_ms}
+    return [
+        f"the disk of master {name} takes {syncs_ms[name]:.0f} ms to sync, much longer than the others'; check it"
+        for name in slow_outliers(syncs_ms, MASTER_SYNC_MS_MAX)
+    ]
 
 
 def _overload_problems(state: State, inputs: StatusInputs) -> list[str]:
@@ -351,11 +363,17 @@ def _worker_clock_problems(state: State, inputs: StatusInputs) -> list[str]:
     ]
 
 
-def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:
-    """Describe shards that are lost, could be recovered from another copy, or have a set-aside copy."""
+def _copy_problems(state: State, shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:
+    """Describe shards that are lost, could be recovered from another copy, or have a set-aside copy.
+
+    A tired operator runs the first command that is offered, so one that can lose data always follows a harmless step.
+    """
     found = {}
     for health in sorted(shard_health, key=lambda health: (not health.is_lost, health.shard_id)):
         shard_id = health.shard_id
+        shard = state.shards.get(shard_id)
+        if shard is not None and shard.quarantine and health.unavailable_reason and not health.is_lost:
+            continue  # Its data is intact. `_shard_problems` says how to release it.
         if health.unavailable_reason and (eligible := health.eligible_node_id):
             found[shard_id] = (
                 f"shard {shard_id} is unavailable: {health.unavailable_reason}; {eligible} has every acknowledged "
@@ -366,8 +384,9 @@ def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]
             source = f"--from {health.copies[0].node_id}" if health.copies else "--from-backup PATH"
             found[shard_id] = (
                 f"shard {shard_id} is {'lost' if health.is_lost else 'unavailable'}: {health.unavailable_reason}; "
-                f"surviving copies: {_positions(health.copies) or 'none'}; if no worker with newer data will return, "
-                f"run `clusterctl shards recover {shard_id} {source} --dry-run`"
+                f"surviving copies: {_positions(health.copies) or 'none'}; first start any stopped worker that held "
+                f"it; if no worker with newer data will return, run `clusterctl shards recover {shard_id} {source} "
+                "--dry-run`"
             )
         elif set_aside := [copy for copy in health.copies if copy.is_set_aside]:
             arguments = f"{shard_id} --from {set_aside[0].node_id}"
@@ -439,8 +458,8 @@ def _shard_problems(state: State) -> list[str]:
     for shard in quarantined[:NAMES_SHOWN]:
         suffix = " and unavailable" if is_unavailable(shard, state) else ""
         found.append(
-            f"shard {shard.id} is in quarantine{suffix}: {shard.quarantine}; fix the cause, then run `clusterctl "
-            f"shards release {shard.id}`"
+            f"shard {shard.id} is in quarantine{suffix}: {shard.quarantine}; this ends ten minutes after the last "
+            f"crash; to end it now, which loses no data, run `clusterctl shards release {shard.id}`"
         )
     if len(quarantined) > NAMES_SHOWN:
         more = quarantined[NAMES_SHOWN:]
@@ -507,6 +526,12 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
     if node.is_suspect:
         silent_s = max(0, inputs.now_ms - node.suspect_since_ms) / 1_000
         return f"worker {node.id} is suspect: no heartbeat for {format_duration(silent_s)}"
+    if node.is_slow:
+        slow_s = max(0, inputs.now_ms - node.slow_since_ms) / 1_000
+        return (
+            f"worker {node.id} was taken out of replication {format_duration(slow_s)} ago: {node.slow_reason}; "
+            "it returns by itself once it is fast again"
+        )
     match node.state:
         case NodeState.DOWN if has_shards:
             return (

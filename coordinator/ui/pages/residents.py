@@ -14,6 +14,7 @@ async def _residents(view: View) -> Context:
         user=view.text("user"),
         name=view.text("name"),
         after=view.text("after"),
+        allow_partial=True,
         limit=PAGE_ROWS,
     )
     return {"page": page, "describe_silent": describe_silent}

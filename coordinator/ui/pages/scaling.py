@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.features.monitoring.capacity import PEAK_FACTOR
+from coordinator.features.monitoring.capacity import PEAK_FACTOR, scope_note
 from coordinator.ui.charts import FORECAST_AHEAD_MS, read_history, scaling_figure
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
@@ -20,6 +20,8 @@ async def _scaling(view: View) -> Context:
     pools = {each.pool: each for each in context["scaling"].pools} if context["scaling"] else {}
     name = view.text("pool") or min(pools, default="")
     context |= {"users": users, "peak": peak, "pools": pools, "pool": pools.get(name)}
+    if context["plan"]:  # Otherwise the numbers may be invalid.
+        context["plan_scope"] = scope_note(users, peak)
     return context | await _pool(view, name) if name else context
 
 

@@ -25,7 +25,7 @@ async def _tasks(view: View) -> Context:
         queues=view.read(cluster.queues.list),
         catalog=view.read(cluster.tasks.catalog),
         stages=view.read(cluster.metrics.current, "stage"),
-        dead=view.read(cluster.queues.dead, limit=5),
+        dead=view.read(cluster.queues.dead, limit=5, allow_partial=True),
         tasks=view.read(
             cluster.tasks.list,
             name=view.text("name"),
@@ -34,14 +34,15 @@ async def _tasks(view: View) -> Context:
             since_ms=since_ms,
             until_ms=until_ms,
             limit=TASKS_READ,
+            allow_partial=True,
         ),
     )
     errors = {}
     if view.user.may("TaskService/GetTask"):  # An error can quote a payload.
         pages = [context["dead"]]
         if context["tasks"] and any(task.state == "failed" for task in context["tasks"].tasks):
-            period = {"since_ms": since_ms, "until_ms": until_ms}
-            pages.append(await view.read(cluster.queues.dead, limit=TASKS_READ, interval_s=SLOW_REFRESH_S, **period))
+            wanted = {"since_ms": since_ms, "until_ms": until_ms, "limit": TASKS_READ, "allow_partial": True}
+            pages.append(await view.read(cluster.queues.dead, interval_s=SLOW_REFRESH_S, **wanted))
         errors = {task.id: task.error for page in pages if page for task in page.tasks}
     return context | {"used_queues": list(filter(_is_used, context["queues"] or ())), "errors": errors}
 

@@ -107,6 +107,7 @@ async def _user(view: View) -> Context:
         keys=view.read_as("StateService/Scan", _keys, cluster, user, view.text("from"), **slowly),
         tasks=view.read(cluster.tasks.list, user=user, limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
         schedules=view.read_as("ScheduleService/ListSchedules", cluster.schedules.list, user=user, **slowly),
+        connections=view.read_as("TaskService/ListConnections", cluster.connections.list, user=user, **slowly),
         days=view.read(cluster.quotas.history, ("day", "model"), interval_s=SLOW_REFRESH_S, **spending),
         by_task=view.read(cluster.quotas.history, "task", interval_s=SLOW_REFRESH_S, **spending),
     )

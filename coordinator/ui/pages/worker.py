@@ -49,7 +49,9 @@ async def _worker(view: View) -> Context:
         nodes=view.read(cluster.nodes.list),
         pools=view.read(cluster.pools.list),
         alerts=view.read(cluster.alerts.list),
-        running=view.read(cluster.tasks.list, states=("running",), limit=TASKS_READ, interval_s=SLOW_REFRESH_S / 2),
+        running=view.read(
+            cluster.tasks.list, states=("running",), limit=TASKS_READ, allow_partial=True, interval_s=SLOW_REFRESH_S / 2
+        ),
         shards=view.read(_shards, cluster, worker, interval_s=SLOW_REFRESH_S),
         history=view.read(_history, cluster, worker, period, interval_s=SLOW_REFRESH_S),
         events=view.read(latest_events, cluster, "", EVENTS_READ, period.since_ms, period.until_ms),

@@ -7,6 +7,7 @@ after a redirect is exempt. Retrying is safe because every operation is a read o
 While an attempt is unanswered, the map is polled every WATCH_S. If the primary has changed, the attempt is
 abandoned. A frozen worker therefore delays clients no longer than a crashed one. Inside a worker, the poll waits for
 the next lease grant to announce the change. A worker that answers other calls is only busy, so polls start later.
+A silent worker may only be cut off from this client, so an attempt is also abandoned for a detour (detours.py).
 
 Attempts in flight are limited (windows.py). One that a worker rejects as overloaded keeps its slot for the worker's
 retry hint, which slows the whole client down.
@@ -195,6 +196,10 @@ class StateCalls:
             raise IndefiniteError("the client was closed")  # Not retryable.
         return await self._links.connect(address, clock.left_s())
 
+    def on_silent(self, address: str) -> None:
+        """See `WorkerLinks.on_silent`."""
+        self._links.on_silent(address)
+
     def follow(self, table: ShardTable, shard_id: int, answered_by: str) -> None:
         """Route a shard's later requests directly to `answered_by`, which is empty unless a request was forwarded."""
         if answered_by and shard_id not in self._following and not self._is_closed:
@@ -325,7 +330,8 @@ class StateCalls:
             except asyncio.CancelledError:
                 if not watch.has_moved or watch.caller.uncancel() > watch.cancellations:
                     raise
-                raise OutcomeUnknown(f"{link.address} did not answer, and is no longer the primary") from None
+                why = "only answers through another worker" if link.is_bypassed else "is no longer the primary"
+                raise OutcomeUnknown(f"{link.address} did not answer, and {why}") from None
             finally:
                 timer.cancel()
                 self._watches.pop(watch, None)
@@ -339,6 +345,11 @@ class StateCalls:
         """Refresh the map once for all slow calls, so that overloaded workers do not also overload the masters."""
         while self._watches:
             watches = list(self._watches)  # A later call may have been routed by a newer map than this fetch returns.
+            for watch in watches:
+                if watch.link.is_bypassed:
+                    watch.abandon()
+                elif watch.is_silent:
+                    self._links.on_silent(watch.link.address)
             if any(watch.is_overdue for watch in watches):
                 with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
                     table = await self.map.poll(WATCH_S * 4)
@@ -356,7 +367,7 @@ class _Watch:
         assert caller is not None
         self.caller = caller
         self.cancellations = caller.cancelling()
-        self._link = link
+        self.link = link
         self._address = link.address
         self._started_s = caller.get_loop().time()
         self._targets = targets
@@ -365,14 +376,23 @@ class _Watch:
         self.has_moved = False
 
     @property
+    def is_silent(self) -> bool:
+        """Whether the worker has answered no call for a while."""
+        return self.caller.get_loop().time() - self.link.answered_at_s >= 2 * WATCH_S
+
+    @property
     def is_overdue(self) -> bool:
         """Whether the worker has gone silent, or this call has taken too long even for a busy one."""
-        now_s = self.caller.get_loop().time()
-        return now_s - self._link.answered_at_s >= 2 * WATCH_S or now_s - self._started_s >= 6 * WATCH_S
+        return self.is_silent or self.caller.get_loop().time() - self._started_s >= 6 * WATCH_S
 
     def check(self, table: ShardTable) -> None:
         """Cancel the call if `table` names another primary."""
-        if not self.has_moved and any(self._is_elsewhere(table, key, target) for key, target in self._targets):
+        if any(self._is_elsewhere(table, key, target) for key, target in self._targets):
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Cancel the call, so that it is routed again."""
+        if not self.has_moved:
             self.has_moved = True
             self.caller.cancel()
 

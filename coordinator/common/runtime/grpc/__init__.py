@@ -1,1 +1,1 @@
-"""What every gRPC server does around its handlers: checking requests and converting errors."""
+"""What every gRPC server needs around its handlers: an event loop, checking requests and converting errors."""

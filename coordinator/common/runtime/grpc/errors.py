@@ -34,6 +34,9 @@ from coordinator.common.runtime.grpc.requests import reject_malformed
 
 ERROR_METADATA = "coordinator-error-bin"
 """Name of the trailing metadata that carries an ErrorDetail."""
+MESSAGE_BYTES_MAX = 4_500
+STATUS_BYTES_MAX = 1_000
+"""A client takes over 8 KiB of metadata for an overloaded server, and retries. Escaping can triple the status text."""
 
 _log = logging.getLogger(__name__)
 
@@ -79,12 +82,21 @@ def log_internal_error(error: BaseException, where: str) -> CoordinatorError:
 
 async def abort(context: Context, error: CoordinatorError) -> None:
     """End the call with the status and detail of `error`. Always raises `grpc.aio.AbortError` or CancelledError."""
-    trailing = ((ERROR_METADATA, encode_error(error).SerializeToString()),)
+    detail = encode_error(error)
+    detail.message = _shortened(detail.message, MESSAGE_BYTES_MAX)
+    trailing = ((ERROR_METADATA, detail.SerializeToString()),)
     try:
-        await context.abort(error_status(error), str(error), trailing)
+        await context.abort(error_status(error), _shortened(str(error), STATUS_BYTES_MAX), trailing)
     except aio.InternalError:
         # The call has already expired or been cancelled. gRPC would log any other exception with a traceback.
         raise asyncio.CancelledError from None
+
+
+def _shortened(text: str, bytes_max: int) -> str:
+    encoded = text.encode()
+    if len(encoded) <= bytes_max:
+        return text
+    return f"{encoded[:bytes_max].decode(errors='ignore')}... ({len(encoded) - bytes_max} more bytes)"
 
 
 class ErrorInterceptor(aio.ServerInterceptor):

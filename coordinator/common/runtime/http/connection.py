@@ -11,6 +11,7 @@ import asyncio
 import enum
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from typing import cast
 
@@ -80,6 +81,7 @@ class HttpConnection(asyncio.Protocol):
         self._phase = _Phase.HEAD
         self._held = bytearray()
         self._is_paused = False
+        self._is_upgraded = False
         self._head_tail = b""
         """The last bytes passed on, in case the end of the head is split."""
         self._passed_bytes = 0
@@ -111,6 +113,8 @@ class HttpConnection(asyncio.Protocol):
         """Whether another request may follow the latest one."""
         if (request := self.request) is None:
             return self._phase is not _Phase.CLOSING
+        if self._is_upgraded:
+            return False
         # The next head must start right after the bytes passed on. Only aiohttp knows where a chunked body ends.
         return self.is_authenticated and (not request.body_exists or request.content_length == self._passed_bytes)
 
@@ -155,6 +159,12 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._allowed_bytes = min(allowed_bytes, request.content_length)
         self._set_deadline(BODY_S, f"less than {PROGRESS_BYTES} bytes of the body within {BODY_S:g} s")
+        self._pass_on()
+
+    def upgrade(self) -> None:
+        """Pass on all further input, which is no longer HTTP. No other request can follow."""
+        self._is_upgraded = True
+        self._allowed_bytes = sys.maxsize
         self._pass_on()
 
     def pause_body(self) -> None:

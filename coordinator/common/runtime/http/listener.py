@@ -310,6 +310,19 @@ def hold_body(request: web.Request, size_bytes: int) -> None:
     request.app[_LISTENER]._hold(request, size_bytes)
 
 
+async def accept_websocket(request: web.Request, websocket: web.WebSocketResponse) -> None:
+    """Complete an admitted caller's handshake, and let its messages in.
+
+    Raises:
+        ConnectionError: The caller has gone.
+    """
+    await websocket.prepare(request)
+    connection = request.app[_LISTENER]._connections.get(request.protocol)
+    if connection is None:
+        raise ConnectionResetError
+    connection.upgrade()
+
+
 async def read_anonymous_body(request: web.Request, bytes_max: int) -> bytes:
     """Return a body that is needed to identify its caller. The request keeps the limits of an anonymous one.
 

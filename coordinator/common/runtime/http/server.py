@@ -21,6 +21,7 @@ from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.http.connection import ANONYMOUS_BODY_BYTES_MAX
 from coordinator.common.runtime.http.listener import PRIVATE_PORT, HttpListener, OnRefusal
+from coordinator.common.runtime.shielding import shield
 
 METRICS_TIME_SHARE = 0.1
 METRICS_PAUSE_S_MAX = 3.0
@@ -123,7 +124,7 @@ class HttpServer:
 
     async def _handle_metrics(self, request: web.Request) -> web.Response:
         self._next_metrics = self._next_metrics or asyncio.create_task(self._render_metrics(), name="render metrics")
-        body = await asyncio.shield(self._next_metrics)
+        body = await shield(self._next_metrics)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _render_metrics(self) -> bytes:

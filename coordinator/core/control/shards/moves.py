@@ -11,7 +11,8 @@ the epoch again when it applies the command.
               SPLIT, MERGE: all primaries have sealed         FinishSplitMerge  AbortMove
     REMOVING  the primary serves (SURPLUS: unconditional)     RemoveReplica     RemoveReplica
 
-The deadline is `COPY_DEADLINE_S` for COPYING and `HANDOFF_DEADLINE_S` otherwise, which is longer for a slow primary.
+A copy may take any time. Its deadline is `COPY_DEADLINE_S` after it last got further than before, which ends one that
+hangs unreported or keeps starting over. Other phases have `HANDOFF_DEADLINE_S`, which is longer for a slow primary.
 
 - Only the primary's report promotes the target. The primary requires the target's ack for every write before it
   reports, so the ack set grows before the command.
@@ -36,7 +37,16 @@ from typing import assert_never
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase, NodeState, Shard, WallMs
-from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, ReplicasReported, Tokens
+from coordinator.core.control.interface import (
+    Action,
+    Applied,
+    Event,
+    ProposalEnded,
+    Reaction,
+    ReplicasReported,
+    StatsReported,
+    Tokens,
+)
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.control.shards.failed_copies import FailedCopies
 from coordinator.core.control.shards.reports import HANDED_OFF, LOST, SERVING, ReplicaStatus, Reports
@@ -51,10 +61,13 @@ HANDOFF_DEADLINE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class _PhaseStart:
+class _Progress:
+    """How far a move has got."""
+
     phase: MovePhase
     at: Monotonic
-    """When this leader first saw the move in this phase."""
+    """When this leader first saw it get this far."""
+    copied_bytes: int = 0
 
 
 class MoveControl:
@@ -74,7 +87,7 @@ class MoveControl:
         self._reports = reports
         self._stalls = stalls if stalls is not None else FailedCopies()
         self._proposals = Proposals("moves", tokens)
-        self._seen: dict[int, _PhaseStart] = {}
+        self._seen: dict[int, _Progress] = {}
         self._short_since: dict[int, Monotonic] = {}
         """By id of a copying move: since when its shard has been missing exactly one replica."""
         self._back_at: dict[str, Monotonic] = {}
@@ -93,6 +106,8 @@ class MoveControl:
                 affected = self._on_applied(now, event)
             case ReplicasReported():
                 affected = self._on_reports(event)
+            case StatsReported():
+                self._on_stats(now, event)
             case ProposalEnded():
                 ended = self._proposals.end(now, event)
                 affected = {int(ended.subject)} if ended is not None else set()
@@ -145,6 +160,16 @@ class MoveControl:
         moves = (self._state.move_of_shard.get(report.shard_id) for report in event.reports)
         return {move_id for move_id in moves if move_id is not None}
 
+    def _on_stats(self, now: Monotonic, event: StatsReported) -> None:
+        """Postpone the deadlines of the copies that have got further. Their timers find that out when they fire."""
+        for stats in event.stats:
+            move_id = self._state.move_of_shard.get(stats.shard_id)
+            if move_id is None or move_id not in self._seen:
+                continue
+            seen = self._seen[move_id]
+            if seen.phase is MovePhase.COPYING and stats.copied_bytes > seen.copied_bytes:
+                self._seen[move_id] = _Progress(seen.phase, now, stats.copied_bytes)
+
     # Decisions
 
     def _reconcile(self, now: Monotonic, move_id: int) -> list[Action]:
@@ -159,7 +184,7 @@ class MoveControl:
             return []
         seen = self._seen.get(move_id)
         if seen is None or seen.phase is not move.phase:
-            seen = self._seen[move_id] = _PhaseStart(move.phase, now)
+            seen = self._seen[move_id] = _Progress(move.phase, now)
         copying = move.phase is MovePhase.COPYING
         deadline_s = COPY_DEADLINE_S if copying else HANDOFF_DEADLINE_S
         shard = self._state.shards[move.shard_id]
@@ -253,12 +278,15 @@ class MoveControl:
     def _abort_copy(self, now: Monotonic, move: Move, shard: Shard, is_late: bool) -> command_pb2.Command | None:
         """Return an AbortMove if the copy has timed out or is no longer needed."""
         if is_late:
-            return _abort(move, f"copying took longer than {COPY_DEADLINE_S:g} s")
+            return _abort(move, f"the copy got no further for {COPY_DEADLINE_S:g} s")
         target = self._state.nodes.get(move.target)
         if target is not None and target.drain_requested:
             return _abort(move, f"its target {move.target} is draining")
+        if target is not None and target.is_slow:
+            return _abort(move, f"its target {move.target} is slow")
         source = self._state.nodes.get(move.source)
-        if move.kind is MoveKind.DRAIN and source and source.state is NodeState.ACTIVE and not source.is_stateless:
+        may_stay = source and source.state is NodeState.ACTIVE and not source.is_stateless and not source.is_slow
+        if move.kind is MoveKind.DRAIN and may_stay:
             return _abort(move, f"the drain of {move.source} was cancelled")
         if back := self._returned_replica(now, move, shard):
             self._preempted_at[shard.id, back] = now

@@ -21,7 +21,7 @@ SERVING = session_pb2.REPLICA_PROGRESS_SERVING
 HANDED_OFF = session_pb2.REPLICA_PROGRESS_HANDED_OFF
 LOST = session_pb2.REPLICA_PROGRESS_LOST
 QUARANTINE_WINDOW_MS = 600_000
-"""Period over which the failures of a shard's workers count towards its quarantine."""
+"""Period over which the crashes of a shard's workers count towards its quarantine, and the quarantine's length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,7 @@ class FailoverHints:
         node_id: str,
         responsive: Collection[str],
         *,
-        is_fault: bool,
+        is_crash: bool,
     ) -> None:
         """Fill in the command's `LossRules`, if it has any. `held` lists the worker's shard ids.
 
@@ -168,7 +168,7 @@ class FailoverHints:
                 if successor:
                     rules.successors[shard_id] = successor
         rules.excluded.extend(sorted(excluded - {node_id}))
-        if is_fault:  # A clean shutdown does not count toward quarantine.
+        if is_crash:  # A shard cannot be the cause of any other loss.
             rules.quarantine_workers = self._settings.quarantine_workers
             rules.quarantine_window_ms = QUARANTINE_WINDOW_MS
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic, Move, MovePhase, Shard
+from coordinator.common.model.formatting import format_names
 from coordinator.core.control.interface import Applied, Event, StatsReported
 from coordinator.core.machine.state import MoveChanged, ShardChanged, State
 
@@ -103,7 +104,22 @@ class StatsTracker:
         return tuple(sorted(found, key=lambda copy: copy.shard_id))
 
     def problems(self, state: State) -> tuple[str, ...]:
-        """Return a warning if users are near a limit on their state."""
+        """Return warnings about users who are near a limit on their state, and about loops that no job runs."""
+        return (*self._users_near_limit(state), *self._loops_without_job(state))
+
+    def _loops_without_job(self, state: State) -> tuple[str, ...]:
+        tasks: set[str] = set()
+        for shard_id, (node_id, stats) in self._stats.items():
+            if stats.loops_without_job and shard_id in state.shards and state.shards[shard_id].primary == node_id:
+                tasks.update(stats.loops_without_job)
+        if not tasks:
+            return ()
+        return (
+            f"users have enabled loops that no job runs: {format_names(sorted(tasks))}; use `clusterctl cron resume` "
+            'if the job is paused, or else give the task its times, as in @app.task(loop="@hourly")',
+        )
+
+    def _users_near_limit(self, state: State) -> tuple[str, ...]:
         found = [
             stats
             for shard_id, (node_id, stats) in self._stats.items()

@@ -16,7 +16,7 @@ class AdaptiveTimeout:
     def __init__(self, settings: RaftSettings) -> None:
         self.lateness = Lateness()
         self._timeout_s = (settings.election_timeout_s_min + settings.election_timeout_s_max) / 2
-        self._wrong_suspicions = WrongSuspicions()
+        self._wrong_suspicions = WrongSuspicions(SLOWDOWN_MAX)
         self._last_appends: dict[str, tuple[int, float]] = {}
         """The term and the arrival time of each master's latest append."""
 

@@ -22,6 +22,7 @@ from coordinator.common.model.errors import (
     Overloaded,
     TimedOut,
 )
+from coordinator.common.runtime.shielding import shield
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.engine import PROPOSALS_MAX, Callback
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
@@ -174,7 +175,7 @@ class Proposals:
             self._next_barrier.add_done_callback(lambda done: done.cancelled() or done.exception())
         if self._barrier_runner is None:
             self._barrier_runner = loop.create_task(self._run_barriers(), name="raft barriers")
-        shared = asyncio.shield(self._next_barrier)
+        shared = shield(self._next_barrier)
         try:
             await asyncio.wait_for(shared, PROPOSE_TIMEOUT_S if timeout_s is None else timeout_s)
         except TimeoutError:

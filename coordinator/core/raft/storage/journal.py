@@ -44,7 +44,7 @@ from pysyncobj.journal import Journal as JournalInterface
 
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.runtime.files import sync_directory, sync_file
-from coordinator.core.raft.stats import DurationHistogram
+from coordinator.core.raft.stats import DurationHistogram, RecentSyncs
 from coordinator.core.raft.storage.files import ADVICE, has_snapshot
 from coordinator.core.raft.storage.segment import (
     MAGIC,
@@ -90,6 +90,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         """Number of times that entries were removed from the end of the log."""
         self.syncs = DurationHistogram()
         """Fsync latency."""
+        self.recent_syncs = RecentSyncs()
         self._unfinished: Path | None = None
         """The last segment, if its header is incomplete."""
         self.size_bytes = 0
@@ -200,7 +201,9 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
                 # The kernel may have dropped the dirty pages, so a successful retry would prove nothing.
                 self._has_failed = True
                 raise
-            self.syncs.observe(time.perf_counter() - started_s)
+            ended_s = time.perf_counter()
+            self.syncs.observe(ended_s - started_s)
+            self.recent_syncs.observe(started_s, ended_s)
         self.is_dirty = False
         self._durable_index = self._entries[-1][1] if self._entries else 0
 

@@ -42,6 +42,7 @@ from pysyncobj.transport import Transport
 from coordinator.api.v1 import peer_pb2
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.sockets import accept_forever, disconnect, listen
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity
@@ -292,7 +293,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 await asyncio.sleep(LATE_DIAL_S)
             if (link := self._links.get(id)) is None:
                 return self._peers.get(id)
-            await asyncio.shield(link.closed)
+            await shield(link.closed)
 
     def check(self, now: float, slowdown: float = 1) -> None:
         """Close idle or revoked links and send keepalives. Call several times per `idle_s`."""

@@ -18,6 +18,7 @@ from coordinator.common.config.loader import render, worker_settings
 from coordinator.common.config.schema import list_options
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, SecuritySettings
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import key_hash, requested_key
@@ -140,7 +141,7 @@ class _AnonymousReads:
 
     async def read(self) -> State:
         self._next = self._next or asyncio.create_task(self._read_later(), name="anonymous read")
-        return await asyncio.shield(self._next)
+        return await shield(self._next)
 
     async def _read_later(self) -> State:
         await asyncio.sleep(ANONYMOUS_READ_INTERVAL_S)

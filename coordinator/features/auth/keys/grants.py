@@ -13,7 +13,7 @@ from collections.abc import Callable
 from coordinator.api.v1.keys_pb2 import ClusterKeys, Grant
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import Forbidden
+from coordinator.common.model.errors import Forbidden, GrantExpired
 
 SIGNATURE_BYTES = 32
 MARGIN_S = 60.0
@@ -62,7 +62,7 @@ class Grants:
         return next((key for key in reversed(keys) if key.signs_from_unix_ms <= now_ms), keys[0]).secret
 
     def verify(self, signed: bytes, instance_id: str) -> Grant:
-        """Return the content of a grant that the instance `instance_id` has sent. Raises Forbidden."""
+        """Return the content of a grant that the instance `instance_id` has sent. Raises Forbidden or GrantExpired."""
         content, signature, now_ms = signed[:-SIGNATURE_BYTES], signed[-SIGNATURE_BYTES:], self._clock.wall_ms()
         if not signed or not any(
             hmac.compare_digest(signature, hmac.digest(key.secret, content, "sha256"))
@@ -74,5 +74,5 @@ class Grants:
         if grant.instance_id != instance_id:
             raise Forbidden(f"instance {instance_id} sent a grant that was issued to {grant.instance_id}")
         if grant.expires_unix_ms <= now_ms:
-            raise Forbidden(f"the grant of instance {instance_id} for task {grant.task_id} has expired")
+            raise GrantExpired(f"the grant of instance {instance_id} for task {grant.task_id} has expired")
         return grant

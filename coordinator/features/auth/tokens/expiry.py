@@ -23,10 +23,11 @@ class TokenUse(NamedTuple):
     """A token, and when a caller last presented it or a user token that it has signed."""
 
     token: Token
-    used_ms: int
+    used_ms: int | None
+    """None if that has not happened since the worker started."""
 
 
-def find_expiring(uses: Iterable[TokenUse], now_ms: int) -> list[Token]:
+def find_expiring(uses: Iterable[TokenUse], *, started_ms: int, now_ms: int) -> list[Token]:
     """Return the tokens that need replacing, the most urgent first.
 
     Expired ones are included, so that the alert does not resolve at the moment when their callers begin to fail.
@@ -35,7 +36,11 @@ def find_expiring(uses: Iterable[TokenUse], now_ms: int) -> list[Token]:
     for token, used_ms in uses:
         lifetime_ms = token.expires_ms - token.created_ms
         notice_ms = min(NOTICE_MS_MAX, NOTICE_SHARE_MAX * lifetime_ms)
-        is_in_use = now_ms - used_ms < IN_USE_MS
+        if used_ms is None:
+            # It may have been used just before the start. Once it has expired, a caller would show itself by trying it.
+            is_in_use = token.created_ms < started_ms and now_ms < min(started_ms + IN_USE_MS, token.expires_ms)
+        else:
+            is_in_use = now_ms - used_ms < IN_USE_MS
         if is_in_use and lifetime_ms > SHORT_LIFETIME_MS and token.expires_ms - now_ms <= notice_ms:
             expiring.append(token)
     return sorted(expiring, key=lambda token: (token.expires_ms, token.name))

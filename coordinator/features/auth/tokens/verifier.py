@@ -49,6 +49,7 @@ class TokenVerifier(TableCache):
         super().__init__(TOKENS, digests or LeaderDigests(), interval_s=POLL_S - FETCH_PAUSE_S, pause_s=FETCH_PAUSE_S)
         self._sync_tokens = fetch
         self._clock = clock
+        self._started_ms = clock.wall_ms()
         self._identify_issued = identify_issued
         self._by_hash: dict[bytes, Token] = {}
         self._by_key: dict[bytes, Token] = {}
@@ -57,9 +58,9 @@ class TokenVerifier(TableCache):
         """When each token was last presented, by its hash. Invariant: every key is in `_by_hash`."""
 
     def expiring(self) -> list[Token]:
-        """Return the tokens that this verifier has seen in use and that are about to expire, the most urgent first."""
-        uses = [TokenUse(self._by_hash[secret_hash], used_ms) for secret_hash, used_ms in self._used_ms.items()]
-        return find_expiring(uses, self._clock.wall_ms())
+        """Return the tokens that may be in use here and that are about to expire, the most urgent first."""
+        uses = [TokenUse(token, self._used_ms.get(secret_hash)) for secret_hash, token in self._by_hash.items()]
+        return find_expiring(uses, started_ms=self._started_ms, now_ms=self._clock.wall_ms())
 
     async def authorize(self, secret: str, method: str) -> Token:
         """Return a token if its role may call the given gRPC method. Raises like `identify`, or Forbidden."""

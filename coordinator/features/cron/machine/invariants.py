@@ -36,9 +36,11 @@ def validate(state: State) -> None:
 
 
 def validate_step(before: State, after: State) -> None:
-    """Assert that no job's watermarks moved backwards."""
+    """Assert that no job's watermarks moved backwards, except by a rewind."""
     for job_id, job in JOBS.of(after).items():
         earlier = JOBS.of(before).get(job_id)
+        if earlier is not None and job.rewinds > earlier.rewinds:
+            continue
         assert earlier is None or job.decided_until_ms >= earlier.decided_until_ms, (
             f"decided_until_ms of {job_id} decreased"
         )

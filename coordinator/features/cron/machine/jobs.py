@@ -19,7 +19,7 @@ from coordinator.features.cron.codec import job_spec_from_proto
 from coordinator.features.cron.machine.launches import cancel_unstarted
 from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
 from coordinator.features.cron.machine.tables import JOBS, drop_job, put_job, require_job
-from coordinator.features.cron.model import CronJob, CronJobSpec
+from coordinator.features.cron.model import APP_SOURCE, CronJob, CronJobSpec
 
 
 def _check_spec(spec: CronJobSpec) -> None:
@@ -44,6 +44,17 @@ def _check_spec(spec: CronJobSpec) -> None:
             raise Refused(RefusalReason.INVALID, f"job {spec.id}: {name} = {getattr(spec, name)}; use {wanted}")
 
 
+def _make_only_loop(draft: Draft, spec: CronJobSpec) -> None:
+    """Delete the app's job for the task that `spec` fans out. Raises Refused if the operator has one for it."""
+    for other in JOBS.of(draft).values():
+        if not other.spec.fan_out or other.spec.task != spec.task or other.id == spec.id:
+            continue
+        if other.source != APP_SOURCE:
+            raise Refused(RefusalReason.INVALID, f"job {spec.id}: {other.id} already fans out {spec.task}; delete it")
+        drop_job(draft, other)
+        draft.record("cron", other.id, f"replaced by {spec.id}")
+
+
 def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
     """Create or replace a job's definition."""
     try:
@@ -51,10 +62,11 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
     except ValueError as error:
         raise Refused(RefusalReason.INVALID, f"job {command.spec.id}: {error}") from None
     _check_spec(spec)
-    for other in JOBS.of(draft).values() if spec.fan_out else ():
-        if other.spec.fan_out and other.spec.task == spec.task and other.id != spec.id:
-            raise Refused(RefusalReason.INVALID, f"job {spec.id}: {other.id} already fans out {spec.task}; delete it")
     before = JOBS.of(draft).get(spec.id)
+    if command.source == APP_SOURCE and before and before.source != APP_SOURCE:
+        raise Refused(RefusalReason.STALE, f"job {spec.id} has been defined by the operator")
+    if spec.fan_out:
+        _make_only_loop(draft, spec)
     if before is None:
         put_job(
             draft,

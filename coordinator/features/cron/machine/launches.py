@@ -4,6 +4,7 @@ Invariant: a job's scheduled times are decided in ascending order, each exactly 
 at or below the `decided_until` watermark is refused; otherwise it advances the watermark. A CommitLaunch inside a
 skipped interval (skipped.py) is refused. So is a decision made before the latest interval was closed, because it could
 jump over times, unless it concerns a time that was already closed. Manual launches do not affect the watermark.
+Only a clock that was set back makes the watermark go back (rewind.py).
 
 A run's fencing token is (job, scheduled time, attempt). Reports for another attempt or an abandoned one are refused.
 
@@ -35,6 +36,7 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.cluster import ON_HOLD
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.machine.rewind import launch_time_ms
 from coordinator.features.cron.machine.skipped import move_watermark, pause_reason
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
 from coordinator.features.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
@@ -117,6 +119,9 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
                 RefusalReason.STALE, f"job {job.id} at {when} is not launched: {job.skipped_intervals[-1].reason}"
             )
         put_job(draft, move_watermark(job, WallMs(scheduled_at_ms)))
+        scheduled_at_ms = launch_time_ms(job, scheduled_at_ms)
+        while (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):  # A manual launch may have that key.
+            scheduled_at_ms += 1
     draft.scheduled_at_ms = scheduled_at_ms
     put_launch(
         draft,

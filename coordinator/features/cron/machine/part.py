@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.core.machine.feature import MachinePart
-from coordinator.features.cron.machine import invariants, jobs, launches, pause
+from coordinator.features.cron.machine import invariants, jobs, launches, pause, rewind
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES, LOOPS
 
 PART = MachinePart(
@@ -21,6 +21,7 @@ PART = MachinePart(
             "assign_launch": launches.assign_launch,
             "cancel_launch": launches.cancel_launch,
             "decline_launch": launches.decline_launch,
+            "reset_watermark": rewind.reset_watermark,
         }
     },
     tables=(JOBS, LAUNCHES),

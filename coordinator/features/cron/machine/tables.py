@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from coordinator.api.v1.catalog_pb2 import Loop
@@ -106,6 +106,16 @@ def drop_job(draft: Draft, job: CronJob) -> None:
                 _count(draft, launches.pop((job.id, time_ms)), -1)
             LAUNCHES.store(draft, launches.finish())
         LAUNCH_TIMES.store(draft, times.delete(job.id))
+
+
+def drop_launches(draft: Draft, job_id: str, times: Collection[WallMs]) -> None:
+    """Delete some of a job's launches, which must have ended."""
+    for time_ms in times:
+        _count(draft, LAUNCHES.of(draft)[(job_id, time_ms)], -1)
+        LAUNCHES.store(draft, LAUNCHES.of(draft).delete((job_id, time_ms)))
+    kept = tuple(sorted(set(LAUNCH_TIMES.of(draft)[job_id]) - set(times)))
+    index = LAUNCH_TIMES.of(draft)
+    LAUNCH_TIMES.store(draft, index.set(job_id, kept) if kept else index.delete(job_id))
 
 
 def put_launch(draft: Draft, launch: Launch) -> None:

@@ -8,6 +8,8 @@ from coordinator.features.cron.model import CronJob
 
 STEP_MS_MIN = 1_000
 """A gain of this much over the monotonic clock between two readings counts as a step."""
+STEADY_S = 30.0
+"""A clock counts as right once it has led this long without going back. A skewed leader is replaced sooner."""
 
 
 class ClockMonitor:
@@ -17,12 +19,20 @@ class ClockMonitor:
         self.last = Moment(now, wall)
         self._since_ms = wall
         self._stepped: tuple[WallMs, WallMs] | None = None
+        self.steady_at = Monotonic(now + STEADY_S)
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether the clock has not gone back, and the leader has not changed, for STEADY_S."""
+        return self.last.now >= self.steady_at
 
     def observe(self, now: Monotonic, wall: WallMs) -> Moment:
         """Record a reading of both clocks and return it."""
         gained_ms = (wall - self.last.wall) - (now - self.last.now) * 1_000
         if gained_ms >= STEP_MS_MIN:
             self._stepped = (self.last.wall, wall)
+        elif gained_ms <= -STEP_MS_MIN:
+            self.steady_at = Monotonic(now + STEADY_S)
         self.last = Moment(now, wall)
         return self.last
 

@@ -15,8 +15,8 @@ every time eventually gets a launch or a record of why it had none.
 - Worker reports are batched for REPORT_BATCH_S. Any other proposal flushes the batch.
 - If the job has no available worker, a due time waits. Past the deadline it is recorded as missed if catch-up is
   `none`. Otherwise it stays undecided until a worker is available, and is then caught up.
-- The watermark prevents duplicates after a backward wall clock step. A forward step is treated like an outage. The wall
-  clock is read at least every WALL_CHECK_S.
+- The watermark prevents duplicates after a short backward step of the wall clock; rewind.py handles a long one. A
+  forward step is treated like an outage. The wall clock is read at least every WALL_CHECK_S.
 - A paused job launches nothing. Times skipped by a pause or schedule change are recorded before any other decision
   (skip_recorder.py), even if the job has been paused again.
 
@@ -59,7 +59,7 @@ from coordinator.features.cron.launches.tracker import RETRY_S, LaunchTracker
 from coordinator.features.cron.machine.tables import JOBS, JobChanged, LaunchChanged, LaunchKey
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, LaunchState
 from coordinator.features.cron.schedule.parser import Schedule, compile_schedule
-from coordinator.features.cron.scheduler import commands
+from coordinator.features.cron.scheduler import commands, rewind
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan
 from coordinator.features.cron.scheduler.catch_up_plans import CatchUpPlanner
 from coordinator.features.cron.scheduler.clock_monitor import ClockMonitor
@@ -107,6 +107,7 @@ class CronControl:
         self._slice_ends_at = now
         self._reconciles_left = 0
         self._has_started = False
+        self._was_steady = False
 
     @property
     def waits_for_workers(self) -> bool:
@@ -153,6 +154,10 @@ class CronControl:
             self._has_started = True
             self._enqueue(at, JOBS.of(self._state))
             actions += self._launches.reconcile_all(at)
+        has_become_steady = self._clocks.is_steady and not self._was_steady
+        self._was_steady = self._clocks.is_steady
+        if has_become_steady and self._state.time_ms > at.wall:  # The jobs' watermarks may be ahead too.
+            self._enqueue(at, JOBS.of(self._state))
         due = (*self._reported.take_due(at.now), *self._launches.timers.take_due(at.now))
         actions += self._reconcile_launches(at, due)
         self._enqueue(at, self._take_due(at.wall))
@@ -222,6 +227,7 @@ class CronControl:
 
     def _next_wake(self, at: Moment) -> Monotonic:
         times = [at.now + WALL_CHECK_S]
+        times += [] if self._clocks.is_steady else [self._clocks.steady_at]
         times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
         moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_slice)
         times += [moment for moment in moments if moment is not None]
@@ -311,9 +317,13 @@ class CronControl:
         tracked.is_blocked = self._launches.is_assigning(job_id)
         if scheduled_ms is None or due_ms is None or due_ms > at.wall:
             tracked.plan = tracked.starved_ms = None
-            decision = self._decide_ahead(at, job, tracked, due_ms)
+            decision = rewind.go_back(job, tracked.schedule, at.wall) if self._clocks.is_steady else None
+            decision = decision or self._decide_ahead(at, job, tracked, due_ms)
+        elif tracked.is_blocked:
+            decision = None
         else:
-            decision = None if tracked.is_blocked else self._decide(at, job, tracked, tracked.schedule, scheduled_ms)
+            decision = rewind.pass_over_repeats(job, due_ms, at.wall)
+            decision = decision or self._decide(at, job, tracked, tracked.schedule, scheduled_ms)
         return [] if decision is None else self._propose(job, decision)
 
     def _propose(self, job: CronJob, command: command_pb2.Command) -> list[Action]:
@@ -321,6 +331,8 @@ class CronControl:
         command.cause = f"cron/{job.id}/{self._state.index}"
         if command.HasField("commit_launch"):
             command.commit_launch.closed_until_unix_ms = job.closed_until_ms
+        elif command.HasField("reset_watermark"):
+            command.reset_watermark.closed_until_unix_ms = job.closed_until_ms
         else:
             command.record_no_launch.closed_until_unix_ms = job.closed_until_ms
         return [self._in_flight.propose(job.id, command)]

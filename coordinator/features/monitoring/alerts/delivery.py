@@ -19,6 +19,7 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.backoff import backoff_s
+from coordinator.common.runtime.shielding import shield
 from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.alerts.machine import GROUPS
 
@@ -49,7 +50,7 @@ async def send(url: str, cluster: str, notification: Notification, timeout_s: fl
     output = asyncio.wrap_future(thread.submit(process.communicate, json.dumps(request)))
     thread.shutdown(wait=False)
     try:
-        problem, _ = await asyncio.wait_for(asyncio.shield(output), timeout_s)
+        problem, _ = await asyncio.wait_for(shield(output), timeout_s)
     except TimeoutError:
         return f"timed out after {timeout_s:g} s"
     finally:

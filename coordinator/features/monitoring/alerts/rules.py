@@ -376,7 +376,7 @@ _BUILT_IN = (
         "bearer_tokens_expiring > 0",
         "cluster",
         0,
-        "A token that is in use needs replacing. Give its callers a new one from `clusterctl tokens create`, "
+        "A token that may be in use needs replacing. Give its callers a new one from `clusterctl tokens create`, "
         "and then run `clusterctl tokens revoke` on the old one.",
     ),
 )

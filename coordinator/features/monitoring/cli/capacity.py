@@ -58,8 +58,9 @@ def show(session: Session, pool: str) -> None:
 def plan(session: Session, users: int, peak: float) -> None:
     """Estimate the resources for a number of users.
 
-    The model assumes 5 users per instance and needs no cluster. If a cluster is running, a second column extrapolates
-    from its use per active user.
+    It gives the workers for an agent that mostly waits for a model, from the benchmarks, and a table for heavy agents,
+    which assumes 5 users per instance. Neither needs a cluster. If one is running, a second column extrapolates from
+    its use per active user.
 
     \b
     Examples:
@@ -76,7 +77,7 @@ def plan(session: Session, users: int, peak: float) -> None:
         note = f"No measured use: it needs {model.MEASURED_MINUTES_MIN} minutes with active users in the last day."
     except CoordinatorError as error:
         note = f"No measured use: {error}"
-    plans = {"MODEL": response.model}
+    plans = {"HEAVY AGENTS": response.model}
     if response.measured:
         plans["MEASURED"] = response.measured
         note = (
@@ -84,14 +85,15 @@ def plan(session: Session, users: int, peak: float) -> None:
         )
     columns = [Column("RESOURCE"), *(Column(title, right=True) for title in plans)]
     rows = list(zip(RESOURCES, *map(_resources, plans.values()), strict=True))
-    session.show(response, lambda: join_sections(table(columns, rows), paragraph(note)))
+    scope = paragraph(model.scope_note(users, peak))
+    session.show(response, lambda: join_sections(scope, table(columns, rows), paragraph(note)))
 
 
 @capacity.command()
 @click.option("--peak", type=float, default=1.0, show_default=True, help=PEAK_HELP)
 @pass_session
 def growth(session: Session, peak: float) -> None:
-    """Project the resources for the first two years.
+    """Project the resources of heavy agents for the first two years.
 
     Every row has at least 3 instances. This command needs no cluster.
 
@@ -102,7 +104,8 @@ def growth(session: Session, peak: float) -> None:
     plans = [from_proto(CapacityPlan, each) for each in model.growth(peak)]
     columns = [Column("TIMELINE"), *(Column(title.upper(), right=True) for title in ("Users", *RESOURCES))]
     rows = [[each.timeline, str(each.users), *_resources(each)] for each in plans]
-    session.show({"growth": [to_plain(each) for each in plans]}, lambda: table(columns, rows))
+    scope = paragraph(model.scope_note(plans[-1].users, peak))
+    session.show({"growth": [to_plain(each) for each in plans]}, lambda: join_sections(scope, table(columns, rows)))
 
 
 def _resources(plan: CapacityPlan) -> list[str]:

@@ -38,7 +38,7 @@ def schedules() -> None:
 @click.option("--every", "every_s", type=parse_seconds, metavar="DURATION", help="Run at this interval.")
 @click.option("--at", type=datetime.fromisoformat, metavar="TIME", help="Run once, at this ISO 8601 time.")
 @click.option("--timezone", default="", help="The zone of --cron (default: UTC), or of an --at without an offset.")
-@click.option("--priority", default="", metavar="P0..P6", help="The priority class. Defaults to the handler's.")
+@click.option("--priority", default="", metavar="P0..P6", help="Defaults to the handler's, or P5 if it recurs.")
 @click.option("--paused", is_flag=True, help="Start no runs until it is resumed.")
 @pass_session
 def create(
@@ -163,7 +163,7 @@ def _show(session: Session, schedule: Schedule) -> None:
         ("user", schedule.user),
         ("task", schedule.task),
         ("arguments", json.dumps(schedule.arguments, ensure_ascii=False)),
-        ("priority", schedule.priority or "the task's"),
+        ("priority", schedule.priority or "the default"),
         ("when", _when(schedule)),
         ("state", schedule.state),
         ("next run", f"{local_time(next_ms)} ({_next(schedule)})" if next_ms else NOTHING),

@@ -243,9 +243,10 @@ def dead_letters_table(response: records.ListTasksResponse) -> str:
 
 
 def _listing(response: records.ListTasksResponse, text: str, empty: str) -> str:
-    text = text or (f"{empty} in the other shards" if response.silent_shards else empty)
+    if not text and not response.silent_shards:
+        text = empty
     more = "more tasks may match; raise --limit or add a filter" if response.is_truncated else ""
-    return _with_warnings([describe_incomplete(response.silent_shards)], join_sections(text, more))
+    return join_sections(text, more)
 
 
 def catalog_table(catalog: records.Catalog) -> str:

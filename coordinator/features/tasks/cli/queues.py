@@ -10,6 +10,7 @@ from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.features.tasks.cli.formatting import dead_letters_table, queues_table
 from coordinator.features.tasks.cli.options import limit_option, pool_option, queue_option, submitted_options
 from coordinator.features.tasks.client import QueuesClient
+from coordinator.features.tasks.router import check_complete
 from coordinator.features.tasks.summary import summary_to_plain
 
 _all_option = click.option("--all", is_flag=True, help="Select every dead letter that matches --pool and --queue.")
@@ -53,9 +54,10 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
       clusterctl queues dead --pool gpt
     """
     response = session.client(QueuesClient).dead(
-        pool=pool, queue=queue or "", since_ms=since_ms, until_ms=until_ms, limit=limit
+        pool=pool, queue=queue or "", since_ms=since_ms, until_ms=until_ms, limit=limit, allow_partial=True
     )
     session.show(response, lambda: dead_letters_table(response))
+    check_complete(response.silent_shards, "dead letters")
 
 
 @queues.command("replay")

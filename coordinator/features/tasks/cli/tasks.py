@@ -28,7 +28,7 @@ from coordinator.features.tasks.cli.options import (
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
 from coordinator.features.tasks.model import CAUSE, FINAL_STATES, ON_BUSY, STATES, state_name
-from coordinator.features.tasks.router import task_result
+from coordinator.features.tasks.router import check_complete, task_result
 from coordinator.features.tasks.waits import parse_value
 
 NOTICE_AFTER_S = 3.0
@@ -176,13 +176,16 @@ def _explain_wait(handle: TaskHandle) -> None:
 def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
     """List tasks, newest first.
 
+    If some shards do not answer, it shows the tasks of the others and exits with status 1.
+
     \b
     Examples:
       clusterctl tasks list --user ann --state waiting --state running
       clusterctl tasks list --since 2h --until 1h
     """
-    response = session.client(TasksClient).list(queue=queue or "", **filters)
+    response = session.client(TasksClient).list(queue=queue or "", allow_partial=True, **filters)
     session.show(response, lambda: formatting.tasks_table(response))
+    check_complete(response.silent_shards, "tasks")
 
 
 @tasks.command()
@@ -276,13 +279,14 @@ def cancel(session: Session, task_id: str) -> int:
 
 @tasks.command("keep-replies")
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.option("--difference", default="", metavar="ID", help="Select all tasks that are paused with this difference.")
+@click.option("--difference", default="", metavar="ID", help="Select all tasks with this difference, awake or not.")
 @pass_session
 def keep_replies(session: Session, ids: tuple[str, ...], difference: str) -> int:
     """Let tasks that an edited prompt has paused go on.
 
     The model calls that differ get their recorded replies. Use it if those still mean the same to the new code. It is
     audited, cannot be undone, and covers no later edit. `tasks show` and `tasks list` name a paused task's difference.
+    With --difference, the waiting tasks of the same name are replayed now, and then go on waiting.
 
     \b
     Examples:
@@ -294,7 +298,7 @@ def keep_replies(session: Session, ids: tuple[str, ...], difference: str) -> int
     count = session.client(TasksClient).keep_replies(ids, difference=difference)
     session.show({"count": count}, lambda: f"let {count} task{'' if count == 1 else 's'} go on")
     if not count:
-        echo(f"error: no task is paused with difference {difference}; see `clusterctl tasks list`", err=True)
+        echo(f"error: no task is left with difference {difference}; see `clusterctl tasks list`", err=True)
         return EXIT_FAILED
     return 0
 

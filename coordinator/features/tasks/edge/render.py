@@ -43,6 +43,12 @@ map $http_idempotency_key $agent_idempotency_key {{
     default $http_idempotency_key;
 }}
 
+# A phone call is a WebSocket. Other requests share the connections to the gateways.
+map $http_upgrade $agent_connection {{
+    ~*^websocket$ upgrade;
+    default "";
+}}
+
 upstream agent_backend {{
     least_conn;
     zone agent_backend 1m;
@@ -57,7 +63,8 @@ server {{
     keepalive_timeout 0;
 
     proxy_http_version 1.1;
-    proxy_set_header Connection "";
+    proxy_set_header Connection $agent_connection;
+    proxy_set_header Upgrade $http_upgrade;
     proxy_set_header Host $host;
     proxy_set_header X-Real-IP $remote_addr;
     proxy_set_header Idempotency-Key $agent_idempotency_key;

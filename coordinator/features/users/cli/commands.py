@@ -64,11 +64,14 @@ def contents_text(contents: Contents) -> str:
     return ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
 
 
-def imported_text(user: str, contents: Contents) -> str:
+def imported_text(user: str, contents: Contents, *, is_replacement: bool) -> str:
     """Format the result of an import."""
     note = "; the schedules are paused" if contents.schedules else ""
     links = [f"{escape(channel)}: {LINK_TEXTS[outcome]}" for channel, outcome in contents.links.items()]
-    return join_lines(f"imported {escape(user)} ({contents_text(contents)}){note}", *links)
+    lines = [f"imported {escape(user)} ({contents_text(contents)}){note}", *links]
+    if is_replacement:
+        lines.append("the user's earlier tokens are no longer valid; issue a new one, or have them sign in again")
+    return join_lines(*lines)
 
 
 def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text: str, wait_s: float = 0) -> None:
@@ -184,7 +187,7 @@ def import_user(session: Session, user: str, file: Path, replace: bool) -> None:
       clusterctl users import ann ann.jsonl.gz --replace
     """
     contents = session.client(UsersClient).import_(user, file, replace=replace)
-    session.show(asdict(contents), lambda: imported_text(user, contents))
+    session.show(asdict(contents), lambda: imported_text(user, contents, is_replacement=replace))
 
 
 @users.command("erase", short_help="Delete all data and tasks of USER.")

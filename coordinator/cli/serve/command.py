@@ -3,42 +3,44 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shlex
 import signal
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
 
+from coordinator.api import records
 from coordinator.cli.dev import stop_cluster, stop_signals
+from coordinator.cli.machines import first_token_prefix
+from coordinator.cli.serve.setup import detected_move, prepare, was_removed
 from coordinator.cli.status import survival_text
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, join_address, split_address
 from coordinator.common.config.env_file import read_env_file
-from coordinator.common.config.loader import load, master_settings, with_masters, worker_settings
+from coordinator.common.config.loader import load, with_masters, worker_settings
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Session, pass_session
-from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
-from coordinator.common.runtime.endpoints import own_ip
 from coordinator.common.runtime.files import write_durably
-from coordinator.dev.app import inspect_app
+from coordinator.dev.apparmor import prepare_sandbox
 from coordinator.dev.errors import LocalError
-from coordinator.dev.machine import ENV_NAME, Machine, MachineCluster, load_config, new_cluster, save_config, with_app
-from coordinator.dev.quickstart import READY_TIMEOUT_S, check_not_in_use
+from coordinator.dev.machine import ENV_NAME, Machine, MachineCluster, load_config, save_config
+from coordinator.dev.quickstart import READY_TIMEOUT_S
 from coordinator.dev.service import Service, has_systemd
-from coordinator.features.auth.enrolment.join import STATE_FILE, join_as_master
 from coordinator.features.quotas.policy import describe_user_budget
 from coordinator.features.tasks.balancing.pool import SERVING
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
+UNREACHABLE_AFTER_S = 15.0
+"""How long the master may take to start, before its silence is blamed on the network."""
 TOKEN_NAME = "token"
 TOKEN_DAYS = 365
 
@@ -51,7 +53,7 @@ TOKEN_DAYS = 365
     type=click.Path(file_okay=False, path_type=Path),
     help="Directory for configuration, keys and data (default: ~/.local/state/coordinator/serve).",
 )
-@click.option("--host", help="This machine's name or IP address (default: that of its default route). Remembered.")
+@click.option("--host", help="This machine's name or IP address. Remembered. By default, that of its default route.")
 @click.option("--join", metavar="HOST:PORT,...", help="Add this machine to the cluster at this HTTP address.")
 @click.option(
     "--token",
@@ -85,8 +87,9 @@ def serve(
     HTTP callers need the token in DIR/token. A daemon that crashes is restarted. The variables in DIR/worker.env
     override those of the shell.
 
-    With --join, this machine becomes part of a running cluster. Three machines survive the failure of one. Only the
-    first start needs these options. See tools/docs/deploy/serve.md.
+    With --join, this machine becomes part of a running cluster. Three machines survive the failure of one, and five
+    of two. A reinstalled machine joins in the same way, and replaces its former self. Only the first start needs
+    these options. See tools/docs/deploy/serve.md.
 
     \b
     Examples:
@@ -105,26 +108,46 @@ def serve(
         raise LocalError("--install needs systemd; have your service manager run this command without --install")
     shell = dict(os.environ)
     variables = _pick_variables(shell, variable_names)
-    for number in stop_signals():
-        signal.signal(number, signal.default_int_handler)
+    _stop_on_signals()
     try:
         directory = (directory or state_directory() / "serve").expanduser().absolute()
         if (directory / ENV_NAME).exists():
             # For the app's first import, for overrides of the configuration, and for the master.
             os.environ.update(read_env_file(directory / ENV_NAME) | variables)
-        machine = _prepare(directory, app=app, host=host, join=join, token=token, install=install)
+        machine = prepare(directory, app=app, host=host, join=join, token=token, install=install)
         machine.save_variables(variables)
-        config = load(machine.config_path)
-        with MachineCluster(machine, config) as cluster:
-            # The worker reads the file itself, so that a variable is gone once its line is.
-            worker = cluster.process(machine.worker_id)
-            worker.arguments = ("--env-file", str(machine.env_path))
-            worker.environment = shell
-            session.timeout_s = RESTART_DELAY_S
-            session.connect([master.grpc_address for master in config.masters], cluster.credentials())
-            (_install if install else _run)(machine, cluster, session.client(ClusterClient))
+        if install:
+            with _open(machine, shell) as (cluster, client):
+                _install(machine, cluster, client)
+            return
+        while True:
+            with _open(machine, shell) as (cluster, client):
+                has_moved = _run(machine, cluster, client)
+            if not has_moved:
+                return
+            _stop_on_signals()
+            machine = prepare(directory)
     except OSError as error:
         raise LocalError(str(error)) from None
+
+
+def _stop_on_signals() -> None:
+    for number in stop_signals():
+        signal.signal(number, signal.default_int_handler)
+
+
+@contextmanager
+def _open(machine: Machine, shell: dict[str, str]) -> Iterator[tuple[MachineCluster, ClusterClient]]:
+    """Yield the machine's daemons, which are not started yet, and a client."""
+    config = load(machine.config_path)
+    with MachineCluster(machine, config) as cluster:
+        # The worker reads the file itself, so that a variable is gone once its line is.
+        worker = cluster.process(machine.worker_id)
+        worker.arguments = ("--env-file", str(machine.env_path))
+        worker.environment = shell
+        addresses = [master.grpc_address for master in config.masters]
+        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=RESTART_DELAY_S) as client:
+            yield cluster, client
 
 
 def _pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
@@ -135,59 +158,12 @@ def _pick_variables(shell: Mapping[str, str], names: Sequence[str]) -> dict[str,
     return {name: shell[name] for name in names}
 
 
-def _prepare(
-    directory: Path, *, app: str | None, host: str | None, join: str | None, token: str, install: bool
-) -> Machine:
-    """Create or update the directory. The app and the ports are checked before a cluster is created or changed."""
-    address = host or _default_host(join)
-    machine = Machine(directory, "-" + re.sub(r"[^A-Za-z0-9]+", "-", address)[:60] if join else "1")
-    config = saved = load_config(directory)
-    if saved:
-        if join and not (directory / STATE_FILE).exists():
-            raise LocalError(f"{directory} holds a cluster of its own, which cannot join another; use another --dir")
-    elif join:
-        machine.create()
-        config = join_as_master(join, token, machine.worker_id, directory)
-    elif machine.master_id != "m1":
-        raise LocalError(f"{directory} is from an unfinished join; repeat it, or remove the directory")
-    config = config or new_cluster()
-    if host or not saved:
-        config = machine.at_host(config, address)
-    if saved and len(saved.masters) > 1 and config.masters != saved.masters:
-        raise LocalError(f"the other masters know {machine.master_id} by its old address; remove it and join again")
-    config = with_app(config, app) if app else config
-    if not (app := worker_settings(config, machine.worker_id).app):
-        raise click.UsageError("the first start needs --app MODULE:APP")
-    # Not at a restart: this import is unconfined, and a broken app must not keep the master down.
-    if install or not saved or app != worker_settings(saved, machine.worker_id).app:
-        inspect_app(app)
-    if not (has_systemd() and Service().is_running(machine)):
-        check_not_in_use(directory, config, [machine.master_id, machine.worker_id])
-    elif not install:
-        advice = f"add --install to replace it, or run `{Service().command('stop')}`"
-        raise LocalError(f"{directory} is in use by the service; {advice}")
-    if join and not saved:
-        own = master_settings(config, machine.master_id)
-        with MachineCluster(machine, config) as cluster:  # It issues the operator's certificate.
-            others = [master.grpc_address for master in config.masters if master != own]
-            with ClusterClient(others, credentials=cluster.credentials()) as client:
-                client.masters.add(own.id, own.grpc_address, own.peer_address, own.http_address)
-    if config != saved:
-        machine.create()
-        save_config(directory, config)
-    return machine
-
-
-def _default_host(join: str | None) -> str:
-    try:
-        return own_ip(join.split(",") if join else ())
-    except ConfigError:  # This machine has no network.
-        return LOOPBACK
-
-
 def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
+    if was_removed(machine, cluster.credentials()):
+        raise LocalError(_describe_removal(machine))
+    sandbox = prepare_sandbox(machine.directory)
     service = Service()
-    service.install(machine)
+    service.install(machine, sandbox.prefix)
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     while not (summary := _summary(machine, cluster, client)):
         app_error = _app_error(machine, client)
@@ -199,7 +175,8 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         if time.monotonic() > deadline_s:
             echo(join_lines(*service.recent_log().splitlines()), err=True)
             problem = f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s"
-            raise LocalError(f"{problem}; see `{service.log_command}`")
+            next_step = _unreachable_advice(machine, client) or f"see `{service.log_command}`"
+            raise LocalError(f"{problem}; {next_step}")
         time.sleep(POLL_S)
     advice = [
         f"The service starts at boot. For its log, run `{service.log_command}`.",
@@ -207,6 +184,29 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         f"After changing them or your code, run `{service.command('reload')}`.",
     ]
     echo(join_lines(summary, "", *advice))
+    if sandbox.problem:
+        echo(f"warning: {sandbox.problem}", err=True)
+
+
+def _describe_removal(machine: Machine) -> str:
+    return f"this machine was removed from the cluster; erase {machine.directory}, and then it can join again"
+
+
+def _unreachable_advice(machine: Machine, client: ClusterClient) -> str:
+    """Say what to do if the leader cannot reach this machine's master. Return "" if it can, or that is not known."""
+    try:
+        masters = client.status().masters
+    except CoordinatorError:
+        return ""
+    for master in masters:
+        if master.id == machine.master_id and master.role == "unreachable":
+            host = split_address(master.grpc_address)[0]
+            return (
+                f"the other machines cannot reach this one at {master.grpc_address}; open ports 7101 to 7501 to them; "
+                f"if the address is wrong, run `clusterctl machines remove {host}`, erase {machine.directory}, and "
+                "join again with --host"
+            )
+    return ""
 
 
 def _app_error(machine: Machine, client: ClusterClient) -> str:
@@ -217,9 +217,12 @@ def _app_error(machine: Machine, client: ClusterClient) -> str:
         return ""
 
 
-def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> None:
-    """Run the daemons until a signal arrives, or until both have exited cleanly."""
-    daemons, summary = [cluster.process(each) for each in (machine.master_id, machine.worker_id)], ""
+def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> bool:
+    """Run the daemons until a signal, their clean exit, or the machine's removal. Return True for a new address."""
+    daemons = [cluster.process(each) for each in (machine.master_id, machine.worker_id)]
+    summary = ""
+    advice = ""
+    started_s = time.monotonic()
     try:
         for daemon in daemons:
             daemon.start()
@@ -234,18 +237,48 @@ def _run(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> No
                 summary = _summary(machine, cluster, client)
                 if summary:
                     echo(summary)
-            with suppress(CoordinatorError, OSError):
-                _save_masters(machine, client)
+                elif not advice and time.monotonic() > started_s + UNREACHABLE_AFTER_S:
+                    advice = _unreachable_advice(machine, client)
+                    if advice:
+                        echo(f"error: not serving: {advice}", err=True)
+            has_leader = _follow_masters(machine, client)
+            if not has_leader and was_removed(machine, cluster.credentials()):
+                echo(_describe_removal(machine))
+                if Service().is_this_process():
+                    Service().disable()
+                break
+            if _has_new_address(machine):
+                return True
             time.sleep(RESTART_DELAY_S if summary else POLL_S)
     except KeyboardInterrupt:
         echo("stopping")
     finally:
         stop_cluster(cluster, [daemon.id for daemon in daemons])
+    return False
 
 
-def _save_masters(machine: Machine, client: ClusterClient) -> None:
+def _has_new_address(machine: Machine) -> bool:
+    """Return whether to restart at another address. A network that is only away for a moment is no reason."""
+    try:
+        saved = load_config(machine.directory)
+    except (CoordinatorError, OSError):  # The operator may be editing the file.
+        return False
+    return saved is not None and detected_move(machine, saved) not in (None, LOOPBACK)
+
+
+def _follow_masters(machine: Machine, client: ClusterClient) -> bool:
+    """Save the current masters, and return whether this machine's master is one of them and has a leader."""
+    try:
+        masters = client.masters.list().masters
+    except CoordinatorError:
+        return False
+    with suppress(CoordinatorError, OSError):
+        _save_masters(machine, masters)
+    return any(each.id == machine.master_id and each.leader_id for each in masters)
+
+
+def _save_masters(machine: Machine, masters: Sequence[records.Master]) -> None:
     """Keep the masters in cluster.toml current, or a master that lost its disk could bootstrap a second cluster."""
-    masters = client.masters.list().masters
     if saved := load_config(machine.directory):
         current = with_masters(saved, masters, machine.master_id)
         if [each.id for each in current.masters] != [each.id for each in saved.masters]:
@@ -260,7 +293,7 @@ def _create_first_token(machine: Machine, client: ClusterClient) -> None:
     path = machine.directory / TOKEN_NAME
     if path.exists():
         return
-    name = f"serve-{machine.master_id[:48]}-{secrets.token_hex(4)}"
+    name = first_token_prefix(machine.master_id) + secrets.token_hex(4)
     with suppress(CoordinatorError):
         # Wait for a leader first. A creation that times out may still commit, and its secret would be lost.
         client.tokens.list()
@@ -277,6 +310,8 @@ def _summary(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         views = client.nodes.list().nodes
         connected = {view.node.id for view in views if view.connected and view.metrics.health in SERVING}
         instance, status = client.tasks.catalog().instances.get(worker.id), client.status()
+        if any(each.id == machine.master_id and each.role == "unreachable" for each in status.masters):
+            return ""
         if worker.id not in connected or not (instance and instance.is_alive) or status.shards_unavailable:
             return ""
         user_limits = client.quotas.usage().accounts[0].limits

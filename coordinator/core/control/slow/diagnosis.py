@@ -1,0 +1,102 @@
+"""Compare the workers' probes of their disks and links (worker_agent/telemetry/speed.py). Pure.
+
+A worker's share of a commit is one round trip and one sync, so those two are compared. A busy process measures long
+times on a good disk and network, and taking it out would only add load. Two rules exclude that:
+
+- A worker's times are reduced by what the lateness of its own timers can explain.
+- A link is only as slow as the better of the reports from its two ends.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.common.model import Node
+from coordinator.common.model.formatting import format_names
+from coordinator.common.model.outliers import is_outlier, slow_outliers
+
+LATE_STEPS_PER_PROBE = 3
+"""A probe passes through the event loop up to this many times, and may be as late as a timer each time."""
+
+Pair = frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A slow worker."""
+
+    node_id: str
+    reason: str
+    """Names the disk or the links, with their times."""
+    slow_links: int = 0
+
+
+def find_slow_workers(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
+    """Return the workers that are much slower than their peers, those with slow disks first."""
+    disks = _slow_disks(reports, floor_ms)
+    links = _slow_links(reports, floor_ms)
+    named = {finding.node_id for finding in disks}
+    return [*disks, *(finding for finding in links if finding.node_id not in named)]
+
+
+def _unexplained_ms(time_ms: float, metrics: NodeMetrics) -> float:
+    return time_ms - LATE_STEPS_PER_PROBE * metrics.probe_lateness_ms
+
+
+def _slow_disks(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
+    measured = {node.id: metrics for node, metrics in reports.items() if metrics.sync_ms > 0}
+    syncs_ms = {name: metrics.sync_ms for name, metrics in measured.items()}
+    found = []
+    for name in slow_outliers(syncs_ms, floor_ms):
+        others_ms = [sync_ms for other, sync_ms in syncs_ms.items() if other != name]
+        if is_outlier(_unexplained_ms(syncs_ms[name], measured[name]), others_ms, floor_ms):
+            usual_ms = statistics.median_high(others_ms)
+            reason = f"its disk takes {syncs_ms[name]:.0f} ms to sync, and the others' {usual_ms:.0f} ms"
+            found.append(Finding(name, reason))
+    return found
+
+
+def _slow_links(reports: Mapping[Node, NodeMetrics], floor_ms: float) -> list[Finding]:
+    ids = {node.grpc_address: node.id for node in reports}
+    trips_ms: dict[Pair, float] = {}
+    unexplained_ms: dict[Pair, list[float]] = {}
+    for node, metrics in reports.items():
+        for address, trip_ms in metrics.round_trips_ms.items():
+            if address in ids and ids[address] != node.id:
+                pair = frozenset((node.id, ids[address]))
+                trips_ms[pair] = min(trip_ms, trips_ms.get(pair, trip_ms))
+                unexplained_ms.setdefault(pair, []).append(_unexplained_ms(trip_ms, metrics))
+    # A worker that is out shares no shards, so only it probes its links.
+    out = {node.id for node in reports if node.is_slow}
+    suspects_ms = {
+        pair: min(times_ms)
+        for pair, times_ms in unexplained_ms.items()
+        if (len(times_ms) == 2 or pair & out) and min(times_ms) > floor_ms
+    }
+    found = []
+    for name in sorted({name for pair in suspects_ms for name in pair}):
+        others_ms = [trip_ms for pair, trip_ms in trips_ms.items() if name not in pair]
+        slow = [
+            pair for pair, own_ms in suspects_ms.items() if name in pair and is_outlier(own_ms, others_ms, floor_ms)
+        ]
+        if slow:
+            peers = format_names(sorted(peer for pair in slow for peer in pair - {name}))
+            worst_ms = max(trips_ms[pair] for pair in slow)
+            usual_ms = statistics.median_high(others_ms)
+            reason = f"its link to {peers} takes {worst_ms:.0f} ms for a round trip, and the others' {usual_ms:.0f} ms"
+            found.append(Finding(name, reason, slow_links=len(slow)))
+    return _without_victims(found, set(suspects_ms), out)
+
+
+def _without_victims(found: list[Finding], slow_pairs: set[Pair], out: set[str]) -> list[Finding]:
+    """Blame each slow link on one of its ends: the one that is out already, or else the one with more slow links."""
+    causes = []
+    for finding in sorted(found, key=lambda each: (each.node_id not in out, -each.slow_links)):
+        own = {pair for pair in slow_pairs if finding.node_id in pair}
+        if own:
+            causes.append(finding)
+            slow_pairs = slow_pairs - own
+    return causes

@@ -1,0 +1,20 @@
+"""The short codes that a user types into a thread, as the answer to an approval with `takes_code`. Pure."""
+
+from __future__ import annotations
+
+import re
+import secrets
+
+_INTRODUCTION = r"(?:(?:the |my )?code(?: is)?:? *)?"
+_CODE = re.compile(rf"\s*{_INTRODUCTION}([0-9]{{4}})[ -]?([0-9]{{4}})[ \t.]*(\r?\n|\Z)", re.IGNORECASE)
+
+
+def new_code() -> str:
+    """Return a random code, such as "4821-9307"."""
+    return f"{secrets.randbelow(10_000):04d}-{secrets.randbelow(10_000):04d}"
+
+
+def find_code(text: str) -> str:
+    """Return the code that is a message's first line, spelled like `new_code`, or "". A mail may quote more below."""
+    match = _CODE.match(text)
+    return f"{match[1]}-{match[2]}" if match else ""
