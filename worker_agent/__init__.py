@@ -22,6 +22,7 @@ __all__ = [
     "InvalidSchedule",
     "LaunchContext",
     "ModelError",
+    "NotConnected",
     "Outage",
     "OutcomeUnknown",
     "PayloadTooLarge",
@@ -95,6 +96,7 @@ if TYPE_CHECKING:
     from coordinator.features.threads.calls import File
     from worker_agent.cron.run_python import LaunchContext
     from worker_agent.errors import (
+        NotConnected,
         Outage,
         OutcomeUnknown,
         PermanentError,

@@ -21,7 +21,7 @@ import logging
 import random
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -68,6 +68,7 @@ from worker_agent.data.replication.transport import Replication
 from worker_agent.data.shards.context import replica_settings
 from worker_agent.data.shards.host import Shards
 from worker_agent.data.shards.upkeep import DiskUpkeep
+from worker_agent.data.state.jobless_loops import JoblessLoops
 from worker_agent.data.state.service import StateService
 from worker_agent.data.state.upkeep import Upkeep
 from worker_agent.data.users.service import UserService
@@ -98,6 +99,7 @@ from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.readiness import Readiness
 from worker_agent.telemetry.recorded import RecordedMetrics
 from worker_agent.telemetry.reporter import MetricsReporter
+from worker_agent.telemetry.speed import SpeedProbes
 from worker_agent.telemetry.system import compute_metrics, read_counters
 from worker_agent.telemetry.unserved import Unserved
 
@@ -236,7 +238,7 @@ class WorkerAgent:
         connections = self._cluster.worker_connections
         self._relays = Relays(self._links, self._shard_workers, connections.retire)
         stack.push_async_callback(self._relays.close)
-        connections.reroute, connections.dial_address = self._links.channel, self._relays.grpc_address
+        connections.use_links(self._links.channel, self._relays.grpc_address)
         self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             from worker_agent.tasks.executor.executor import Executor
@@ -251,6 +253,7 @@ class WorkerAgent:
                 self._confinement,
                 env_file=self._env_file,
                 load_config=self._load_config,
+                used_bytes=lambda: self._reporter.resources.get("memory_bytes", 0),
             )
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
@@ -280,8 +283,10 @@ class WorkerAgent:
         stack.push_async_callback(self._intake.arguments.close)
         stack.push_async_callback(self._owners.close)
         stack.push_async_callback(self._state.close)
-        loops = self._upkeep, self._disk, self._blob_collector, self._sources
+        loops = self._upkeep, self._jobless_loops, self._disk, self._blob_collector, self._sources
         stack.push_async_callback(_start_tasks(*(each.run() for each in loops)))
+        if not self._settings.stateless:
+            stack.push_async_callback(_start_tasks(self._speed.run()))
         readiness = Readiness(self._cluster, self._status)
         stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
@@ -397,11 +402,20 @@ class WorkerAgent:
             on_message=self._shards.on_message,
         )
         self._shards.attach(self._replication)
+        self._speed = SpeedProbes(
+            self._shards.directory,
+            self._links,
+            self._activity,
+            slow_s=state.slow_replica_s,
+            peers=self._probed_peers,
+            is_out=lambda: self._session.is_slow,
+        )
         masters = self._cluster.master_connections
         self._keys = KeyCache(masters, self._directory, lambda: self._session.cluster_id)
         grants = Grants(self._keys.current, self._cluster_clock, self._config.tasks.lease_s)
         self._state = StateService(self._shards, state, node.id, credentials, partial(check_access, grants))
         self._upkeep = Upkeep(self._shards, self._state.core, state)
+        self._jobless_loops = JoblessLoops(self._shards, lambda: self._cluster.task_router.catalog.current)
         self._disk = DiskUpkeep(self._shards)
         self._state.core.disk_levels = self._shards.disk_levels
         self._launcher = self._make_launcher()
@@ -554,6 +568,7 @@ class WorkerAgent:
         while True:
             await self._activity.next_tick(self._slowdown * STATS_INTERVAL_S)
             report = self._upkeep.add_to(await self._shards.stats())
+            self._jobless_loops.add_to(report)
             self._driver.report_stats(report)
             if report.copies or any(stats.copy_rows for stats in report.shards):
                 self._activity.note()
@@ -568,6 +583,10 @@ class WorkerAgent:
         with suppress(CoordinatorError):
             await shard_map.poll(self._heartbeat_s)
         return shard_map.cached.worker_addresses() if shard_map.cached else set()
+
+    async def _probed_peers(self) -> Collection[str]:
+        """Return the addresses of the workers that share a shard with this one, or of all while it is out."""
+        return await self._shard_workers() if self._session.is_slow else self._replication.open_addresses()
 
     def _gateway_health(self) -> str:
         """Return the worker's health, unless it reaches no primary and can therefore answer no request."""
@@ -609,6 +628,7 @@ class WorkerAgent:
             self._activity.note()
         if self._probes is not None:
             self._probes.publish(status.verdict)
+        self._speed.fill(status.metrics)
         status.metrics.unserved_ms = self._unserved.take_ms(asyncio.get_running_loop().time())
         return heartbeat_metrics(status)
 

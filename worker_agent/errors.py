@@ -32,6 +32,13 @@ class UserFacingError(PermanentError):
         self.code = code
 
 
+class NotConnected(UserFacingError):
+    """The user has not granted access to a service, or the grant has ended. Its message is meant for the user."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, "not_connected")
+
+
 def user_facing(error: BaseException) -> tuple[str, str] | None:
     """Return the code and the message of an error that is meant for the task's user."""
     if isinstance(error, UserFacingError):

@@ -1,10 +1,13 @@
 """Connect threads to messaging services. See tools/docs/agents/channels.md."""
 
+from coordinator.features.threads.quoting import typed_text
 from worker_agent.channels.base import Channel, WebhookChannel
+from worker_agent.channels.formatting.styled import Span
 from worker_agent.channels.links import linked_threads
 from worker_agent.channels.mail import Email
 from worker_agent.channels.model import Incoming, Media, Outgoing
-from worker_agent.channels.telegram import Telegram
+from worker_agent.channels.phone.channel import Phone
+from worker_agent.channels.telegram.channel import Telegram
 from worker_agent.channels.twilio import Twilio
 
 __all__ = [
@@ -13,8 +16,11 @@ __all__ = [
     "Incoming",
     "Media",
     "Outgoing",
+    "Phone",
+    "Span",
     "Telegram",
     "Twilio",
     "WebhookChannel",
     "linked_threads",
+    "typed_text",
 ]

@@ -8,9 +8,12 @@ from abc import ABC, abstractmethod
 from coordinator.features.threads.model import channel_task
 from worker_agent.channels.common import register_task
 from worker_agent.channels.directory import Directory, directory_user
-from worker_agent.channels.inbound import Receiver, Router, submit_route
+from worker_agent.channels.inbound.receiver import Receiver
+from worker_agent.channels.inbound.router import Router, submit_route
+from worker_agent.channels.inbound.turns import Turns
+from worker_agent.channels.indicator import Indicator
 from worker_agent.channels.links import Links
-from worker_agent.channels.model import Incoming, Media, Outgoing
+from worker_agent.channels.model import Incoming, Markup, Media, Outgoing
 from worker_agent.channels.outbound import Deliverer
 from worker_agent.errors import PermanentError
 from worker_agent.sdk.app import App
@@ -34,14 +37,42 @@ class Channel(ABC):
     """Whether `send` shows `Outgoing.answers`. If not, an approval's text says what to reply."""
     answer_code_digits = 6
     """The length of each approval's one-time code, up to 40. Use 20 if the code must also prove who is answering."""
+    markup: Markup = "markdown"
+    """How `send` gets a reply: as "markdown", as "plain" text, or as text with `Outgoing.spans` ("spans")."""
+    typing_renewal_s: float = 0
+    """How often to call `show_typing` while a turn works; 0 for never."""
+    joins_messages = True
+    """Whether messages that follow each other quickly are one turn."""
+    answers_strangers = False
+    """Whether a stranger's /start or invalid link code gets a reply. Only if that is free, and no sender is forged."""
 
     @abstractmethod
-    async def send(self, message: Outgoing) -> None:
+    async def send(self, message: Outgoing) -> str | None:
         """Return once the provider has accepted a message.
 
         Args:
             message: What to send, and where.
+
+        Returns:
+            The message's id at the provider, if the channel has `remove_buttons`.
         """
+
+    async def remove_buttons(self, address: str, message_id: str) -> None:
+        """Remove the buttons of a question that has been answered or withdrawn.
+
+        Args:
+            address: Where it was sent.
+            message_id: What `send` has returned for it.
+        """
+        raise PermanentError(f"channel {self.name} cannot remove buttons")
+
+    async def show_typing(self, address: str) -> None:
+        """Show the typing indicator until the next message, or for a little over `typing_renewal_s`. It is tried once.
+
+        Args:
+            address: Whom to show it to.
+        """
+        raise PermanentError(f"channel {self.name} has no typing indicator")
 
     async def download(self, media: Media) -> bytes:
         """Return the content of an attachment.
@@ -88,15 +119,22 @@ class Channel(ABC):
             raise ValueError(f"invalid channel name {self.name!r}; use up to 32 lower-case letters, digits and -")
         directory = Directory(self.name)
         links = Links(self, directory)
-        receiver = Receiver(self, links, turn_task=task, turn_parameters=app.handlers[task].parameters)
+        router = Router(self, directory)
+        indicator = Indicator(self, links)
+        turns = Turns(self, indicator, task=task, parameters=app.handlers[task].parameters)
+        receiver = Receiver(self, links, turns=turns, indicator=indicator)
         register_task(app, links.link, channel=self.name, action="link")
         register_task(app, links.address, channel=self.name, action="address")
         register_task(app, links.unlink, channel=self.name, action="unlink")
         register_task(app, links.reindex, channel=self.name, action="reindex")
         register_task(app, directory.serve, channel=self.name, action="directory")
-        register_task(app, Router(self.name, directory).route, channel=self.name, action="route")
+        register_task(app, router.route, channel=self.name, action="route")
         register_task(app, receiver.receive, channel=self.name, action="receive")
         register_task(app, Deliverer(self, links).deliver, channel=self.name, action="deliver")
+        if self.typing_renewal_s:
+            register_task(app, indicator.typing, channel=self.name, action="typing")
+        if self.answers_strangers:
+            register_task(app, router.greet, channel=self.name, action="greet")
 
 
 class WebhookChannel(Channel, Verifier):

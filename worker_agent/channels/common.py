@@ -29,7 +29,7 @@ def register_task(app: App, function: Callable[..., Any], *, channel: str, actio
     traits = TaskTraits(
         has_own_line=True,
         outlasts_outages=True,
-        is_refused_while_suspended=action == "receive",
+        is_refused_while_suspended=action in ("receive", "answer"),
         delivers_thread=channel if action == "deliver" else "",
     )
     app.handlers[name].definition.traits.CopyFrom(traits)
@@ -45,13 +45,15 @@ async def submit_detached(
     deadline_s: float = 0,
     thread: str = "",
     message: dict[str, Any] | None = None,
-) -> None:
-    """Submit a detached child once, with options that `ctx.submit` does not have.
+    key: str = "",
+) -> str:
+    """Submit a detached child once, with options that `ctx.submit` does not have. Return its id.
 
     Args:
         since_ms: Raise UserErased if the user has been erased since this Unix time.
         thread: Make the child a turn in this thread.
         message: For a turn, the fields of the user's message.
+        key: Tells apart the caller's children that have the same name and user.
     """
     blobs = TaskBlobs(ctx._runtime, user=user, generation=since_ms)
     stored_arguments = await store_value(blobs, to_json(arguments), PAYLOAD_INLINE_BYTES_MAX)
@@ -63,14 +65,14 @@ async def submit_detached(
         delay_s=0,
         deadline_s=deadline_s,
         timeout_s=0,
-        idempotency_key=digest([name, user]),
+        idempotency_key=digest([name, user, key]),
         trace_context={},
         generation=since_ms,
         is_detached=True,
         thread=thread,
         message=message,
     )
-    await ctx._submitter.submit(child)
+    return await ctx._submitter.submit(child)
 
 
 def raise_outage_if_pool_is_full(refusal: Exception) -> None:

@@ -1,21 +1,21 @@
 """The directory, which maps addresses and link codes to users.
 
-Its entries are spread over the states of `DIRECTORY_USERS` system users, under digests. A task can read only its own
+Its entries are spread over the states of the `DIRECTORY_USERS`, under digests. A task can read only its own
 user's state, so every other task reaches an entry through the task `channels.NAME.directory`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Literal, assert_never
 
 from coordinator.common.model.keys import key_hash
-from coordinator.features.threads.model import channel_task
+from coordinator.features.threads.model import channel_directory_users, channel_task
 from worker_agent.runtime.replay.identity import digest
 from worker_agent.sdk.context import Context
 
-DIRECTORY_USERS = 64
-Operation = Literal["get", "put", "add", "delete"]
+DIRECTORY_USERS = channel_directory_users()
+Operation = Literal["contains", "put", "add", "take", "delete"]
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Entry:
 
 def directory_user(key: str) -> str:
     """Return the user whose state has the entry for an address or a code."""
-    return f"channels.directory.{key_hash(key) % DIRECTORY_USERS}"
+    return DIRECTORY_USERS[key_hash(key) % len(DIRECTORY_USERS)]
 
 
 class Directory:
@@ -46,24 +46,36 @@ class Directory:
         return f"{self._channel}/{digest(key)}"
 
     async def serve(self, ctx: Context, state_key: str, operation: Operation, entry: Entry | None = None) -> Any:
-        """Get, put, add or delete an entry of the directory, and return the old one.
+        """Carry out the method below that `operation` names.
 
-        An addition leaves another user's entry in place. A deletion that names an entry leaves any other in place.
+        A task's result outlives the erasure of a user, so return an entry only if the caller needs it.
         """
         stored = await ctx.state.get(state_key)
-        if operation == "put":
-            await ctx.state.put(state_key, entry)
-        elif operation == "add" and entry and (not stored or stored["user"] == entry.user):
-            await ctx.state.put(state_key, entry)
-        elif operation == "delete" and stored and entry in (None, Entry(**stored)):
-            await ctx.state.delete(state_key)
-        return stored
+        match operation:
+            case "contains":
+                return bool(stored)
+            case "put":
+                await ctx.state.put(state_key, entry)
+            case "add":
+                if entry and stored and stored["user"] != entry.user:
+                    return stored
+                await ctx.state.put(state_key, entry)
+            case "take":
+                if stored:
+                    await ctx.state.delete(state_key)
+                return stored
+            case "delete":
+                if stored and entry in (None, Entry(**stored)):
+                    await ctx.state.delete(state_key)
+            case _:
+                assert_never(operation)
+        return None
 
     # For any task
 
     async def contains(self, ctx: Context, key: str) -> bool:
         """Return whether a key has an entry."""
-        arguments = {"state_key": self.state_key(key), "operation": "get"}
+        arguments = {"state_key": self.state_key(key), "operation": "contains"}
         return bool(await ctx.call(self._task, arguments, user=directory_user(key)))
 
     async def put(self, ctx: Context, key: str, entry: Entry) -> None:
@@ -75,13 +87,18 @@ class Directory:
         """Store an entry and return None, unless another user has one for the key. Then return that one."""
         task_id = await self._submit(ctx, key, "add", entry=entry)
         stored = await ctx.result(task_id)
-        return Entry(**stored) if stored and stored["user"] != entry.user else None
+        return Entry(**stored) if stored else None
 
-    async def take(self, ctx: Context, key: str, *, only: Entry | None = None) -> Entry | None:
-        """Return a key's entry, and delete it unless it differs from `only`. Only one caller gets a deleted entry."""
-        task_id = await self._submit(ctx, key, "delete", entry=only)
+    async def take(self, ctx: Context, key: str) -> Entry | None:
+        """Delete a key's entry, and return it. Only one caller gets it."""
+        task_id = await self._submit(ctx, key, "take")
         stored = await ctx.result(task_id)
         return Entry(**stored) if stored else None
+
+    async def delete(self, ctx: Context, key: str, *, only: Entry) -> None:
+        """Delete a key's entry unless it differs from `only`, and wait until that is durable."""
+        task_id = await self._submit(ctx, key, "delete", entry=only)
+        await ctx.result(task_id)
 
     async def delete_later(self, ctx: Context, key: str, *, delay_s: float, only: Entry | None = None) -> None:
         """Delete a key's entry after a delay, unless it then differs from `only`."""

@@ -7,10 +7,10 @@ import secrets
 from dataclasses import dataclass
 
 from coordinator.common.model.errors import UserErased
-from coordinator.features.threads.model import channel_link_key, channel_task
+from coordinator.features.threads.model import PHONE_THREAD, channel_link_key, channel_task
 from worker_agent.channels.common import now_ms, submit_detached
 from worker_agent.channels.directory import Directory, Entry
-from worker_agent.channels.provider import Provider, unknown_errors_as_outages
+from worker_agent.channels.provider import Linkable, unknown_errors_as_outages
 from worker_agent.errors import Outage, PermanentError, UserFacingError
 from worker_agent.runtime.requests import ReadState
 from worker_agent.sdk.context import Context
@@ -34,28 +34,34 @@ class Link:
 async def linked_threads(ctx: Context) -> list[Thread]:
     """Return the thread of each channel that the task's user has linked. What is said in one is sent to the user.
 
+    The phone is left out, because only `Phone.call` makes it ring.
+
     Args:
         ctx: The task's context.
     """
-    keys = await ctx.state.keys(LINK_PREFIX)
-    return [ctx.threads.get(key.removeprefix(LINK_PREFIX)) for key in keys]
+    names = [key.removeprefix(LINK_PREFIX) for key in await ctx.state.keys(LINK_PREFIX)]
+    return [ctx.threads.get(name) for name in names if name != PHONE_THREAD]
 
 
 class Links:
     """The links of one channel. Every method acts for the user of its `ctx`."""
 
-    def __init__(self, provider: Provider, directory: Directory) -> None:
+    def __init__(self, provider: Linkable, directory: Directory) -> None:
         self._provider = provider
         self._directory = directory
         self._link_key = channel_link_key(provider.name)
         self.details_key = f"channels/details/{provider.name}"
         """The state key of the `Incoming.details` of the user's latest message."""
 
+    def new_code(self) -> str:
+        """Return a random link code."""
+        return "link-" + secrets.token_hex(10)
+
     # Tasks
 
     async def link(self, ctx: Context) -> dict[str, str]:
         """Return a code that links the address which sends it to the user. It works once, for ten minutes."""
-        code = "link-" + await ctx.step("code", secrets.token_hex, 10)
+        code = await ctx.step("code", self.new_code)
         instructions = await ctx.step("invite", self._invite, code)
         await self._directory.put(ctx, code, Entry(ctx.user, since_ms=await now_ms(ctx)))
         await self._directory.delete_later(ctx, code, delay_s=CODE_TTL_S)
@@ -90,7 +96,7 @@ class Links:
 
         holder = await self._directory.add(ctx, link.address, entry)
         if holder and await self._is_void(ctx, holder):
-            await self._directory.take(ctx, link.address, only=holder)
+            await self._directory.delete(ctx, link.address, only=holder)
             holder = await self._directory.add(ctx, link.address, entry)
         if holder:
             await ctx.state.delete(self._link_key)
@@ -128,7 +134,7 @@ class Links:
 
     async def release_now(self, ctx: Context, address: str, since_ms: int) -> None:
         """Remove the directory's entry for a link that the user no longer has, and wait until it is gone."""
-        await self._directory.take(ctx, address, only=Entry(ctx.user, since_ms))
+        await self._directory.delete(ctx, address, only=Entry(ctx.user, since_ms))
 
     async def _release_address(self, ctx: Context, link: Link) -> None:
         """Remove a link's address from the directory, unless it has been linked again."""

@@ -18,7 +18,10 @@ from coordinator.common.model.options import DAY_S
 from coordinator.features.threads.model import CHANNEL_DEADLINE_S, channel_task
 from worker_agent.channels.base import Channel
 from worker_agent.channels.common import raise_outage_if_pool_is_full, register_task
+from worker_agent.channels.formatting.parsing import to_html
+from worker_agent.channels.formatting.rendering import to_plain
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
+from worker_agent.channels.mail_text import TEXT_CHARS_MAX, divide_text
 from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing, find_link_code
 from worker_agent.errors import Outage, PermanentError
@@ -32,18 +35,10 @@ T = TypeVar("T")
 MAIL_BYTES_MAX = 40_000_000
 """Gmail's 25 MB of attachments take 35 MB in base64."""
 POLL_MAILS_MAX = 100
-TEXT_CHARS_MAX = 100_000
 AGE_S_MAX = 7 * DAY_S
 """Older mail is refused, so a fingerprint is needed only for this long."""
 DNS_RETRIES_MAX = 36
 """With delays that double from a second to an hour, this is a day."""
-
-_FORWARDED_SUBJECT = re.compile(r"(?i)fwd?:")
-_REPLY_SUBJECT = re.compile(r"(?i)re:")
-_HISTORY_START = re.compile(r"(?m)^(?:-{2,5} ?Original Message|(?:_{10,}\n)?From: .*\n(?:Sent|Date): )")
-"""Where Outlook and similar programs start the earlier mails, which they do not mark with ">"."""
-_QUOTATION = re.compile(r"(?m)^(?:(?:On .*\n)?(?=.*?(?:@|wrote)).*: ?\n{1,3})?(?:>.*\n?)+")
-"""Lines that start with ">", and the line before them that names their author, which may be wrapped."""
 
 
 @dataclass(frozen=True)
@@ -72,24 +67,13 @@ class _Verdict:
     is_dns_failing: bool = False
 
 
-def own_text(mail: Mail) -> str:
-    """Return what the sender has written, without the quoted history. Of a forwarded mail, return everything."""
-    text = mail.text[:TEXT_CHARS_MAX]
-    if _FORWARDED_SUBJECT.match(mail.subject):
-        return f"[{mail.subject}]\n{text}"  # The prefix keeps somebody else's text from counting as a code.
-    text = _HISTORY_START.split(text)[0]
-    text = _QUOTATION.sub("", text).strip()
-    if not mail.subject or _REPLY_SUBJECT.match(mail.subject):
-        return text
-    return f"{text}\n\n[Subject: {mail.subject}]".strip()
-
-
 class Email(Channel):
     """The assistant's own mail account. An address is a mail address in lower case."""
 
     name = "email"
     text_chars_max = TEXT_CHARS_MAX
     answer_code_digits = 20
+    joins_messages = False
 
     def __init__(self, mailbox: Mailbox, *, poll_s: float = 15, resolver: Any = None) -> None:
         """Create the channel. Polling starts when the first link code is asked for.
@@ -125,11 +109,14 @@ class Email(Channel):
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
         subject = re.sub(r"(?i)^(re: *)*", "Re: ", message.details.get("subject", ""))
+        text = to_plain(message.text).text if message.is_markdown else message.text
+        has_markup = text != message.text
         await _in_thread(
             self._mailbox.send,
             to=message.address,
             subject=subject,
-            text=message.text,
+            text=text,
+            html=to_html(message.text) if has_markup else "",
             key=message.id,
             references=message.details.get("references", "").split(),
             files=_attachments_of(message),
@@ -232,11 +219,14 @@ class Email(Channel):
             Media(source=f"{mail_id} {index}", media_type=file.media_type, filename=file.filename)
             for index, file in enumerate(mail.attachments)
         ]
+        text = divide_text(mail)
         incoming = Incoming(
             id=signed.fingerprint,
             address=claimed_sender(raw),
-            text=own_text(mail),
+            text=text.own,
             media=media,
+            quoted=text.quoted,
+            shared={"Forwarded mail": text.forwarded} if text.forwarded else {},
             details={"subject": mail.subject, "references": " ".join(mail.references)},
         )
         return _Verdict(incoming, signed.date_s)

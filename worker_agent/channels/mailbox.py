@@ -16,29 +16,35 @@ import re
 import smtplib
 import ssl
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from email import message_from_bytes, policy, utils
 from email.message import EmailMessage, Message
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from coordinator.common.model.options import DAY_S
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.sdk.connections import BlockingUserConnection
 
 TIMEOUT_S = 30
 HEADER_CHARS_MAX = 4_000
 REFERENCES_MAX = 10
 """A reply names the conversation's first message, and this many of the latest."""
 _MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
+_ATTACHED_MAIL_HEADING = "---------- Forwarded message ----------"
 _PYTHON_CODECS = ("idna", "punycode", "raw-unicode-escape", "unicode-escape")
 """Python decodes these, but they are not charsets. The first two take quadratic time."""
 _SMTP_LOGIN_CODES = (530, 534, 535)
+_IMAP_LOGIN_ERRORS = ("AUTHENTICATIONFAILED", "AUTHENTICATE failed")
+"""The second is how Microsoft refuses a token."""
+
+T = TypeVar("T")
 
 
 class LoginRefused(PermanentError):
-    """A mail server has refused the login name or the password."""
+    """A mail server has refused the login name, the password or the access token."""
 
 
 class _BoundedHeaders(policy.Compat32):
@@ -67,7 +73,9 @@ class Mail:
     references: list[str] = field(default_factory=list)
     """The Message-IDs of the conversation, ending with this message's own. Pass them to `send` to reply."""
     is_automatic: bool = False
-    """Whether it is a bounce, an automatic reply or from a list. Answering it could start a loop."""
+    """Whether a program has sent it, as with a bounce, an alert or a list. Answering it could start a loop."""
+    date: str = ""
+    """Its Date header."""
     attachments: list[MailFile] = field(default_factory=list)
 
     @classmethod
@@ -80,16 +88,21 @@ class Mail:
             mail.is_automatic = _is_automatic(message)
             _, mail.sender = utils.parseaddr(message.get("From", ""))
             mail.subject = _decode_header(message.get("Subject", ""))
+            mail.date = message.get("Date", "")
             earlier_ids = message["References"] or message["In-Reply-To"]
             mail.references = _MESSAGE_ID.findall(f"{earlier_ids} {message['Message-ID']}")
+            heading = ""
             for part in message.walk():
+                if part.get_content_type() == "message/rfc822":  # Its text must not pass for the sender's own.
+                    heading = _ATTACHED_MAIL_HEADING
                 content = part.get_payload(decode=True)
                 if not isinstance(content, bytes):  # It only contains other parts.
                     continue
                 filename = _decode_header(part.get_filename(""))
                 media_type = part.get_content_type()
                 if media_type in texts and not filename:
-                    texts[media_type].append(_decode_text(part, content))
+                    line_break = "<br>" if media_type == "text/html" else "\n"
+                    texts[media_type].append(line_break.join(filter(None, [heading, _decode_text(part, content)])))
                 else:
                     mail.attachments.append(MailFile(content, media_type, filename))
         paragraphs = texts["text/plain"] or [_strip_tags(markup) for markup in texts["text/html"]]
@@ -146,8 +159,8 @@ class Mailbox:
     """
 
     address: str
-    password: str = field(repr=False)
-    """For Gmail, an app password."""
+    password: str = field(default="", repr=False)
+    """For Gmail, an app password. See `connected` for an account without one."""
     imap: str = "imaps://imap.gmail.com"
     """`imaps://HOST[:PORT]`."""
     smtp: str = "smtps://smtp.gmail.com"
@@ -156,6 +169,24 @@ class Mailbox:
     """The login name, if it is not the address."""
     ca_file: str | None = None
     """The CA of a private server."""
+    connection: BlockingUserConnection | None = field(default=None, repr=False)
+    """Gives the access tokens for XOAUTH2, in place of a password."""
+
+    @classmethod
+    def connected(cls, connection: BlockingUserConnection, **settings: Any) -> Mailbox:
+        """Return the mailbox of the account that a user has connected. Its methods can also raise `NotConnected`.
+
+        Args:
+            connection: From `ctx.blocking.connection(gmail)`.
+            **settings: Other fields, such as `imap` and `smtp` for another service than Gmail.
+
+        Raises:
+            NotConnected: The user has not connected it.
+        """
+        address = settings.pop("address", "") or connection.account()
+        if not address:
+            raise PermanentError("the service has not named the account; ask for the scopes openid and email")
+        return cls(address, connection=connection, **settings)
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"imaps://[^@/ ]+", self.imap) or not re.fullmatch(r"smtps?://[^@/ ]+", self.smtp):
@@ -170,19 +201,52 @@ class Mailbox:
             messages = [inbox.read(mail_id, bytes_max) for mail_id in mail_ids]
         return [raw for raw in messages if raw], next_cursor
 
+    def latest(self, containing: str = "", *, count_max: int = 20, bytes_max: int = 1_000_000) -> list[bytes]:
+        """Return the newest messages of the inbox, oldest first, each cut off at `bytes_max`.
+
+        Args:
+            containing: Only those that have this text in their headers or body, as the server's search finds it.
+        """
+        with self.inbox() as inbox:
+            messages = [inbox.read(mail_id, bytes_max) for mail_id in inbox.latest(containing, count_max)]
+        return [raw for raw in messages if raw]
+
     @contextmanager
     def inbox(self) -> Iterator[Inbox]:
         """Connect to the inbox."""
-        with self._translate_errors(self.imap):
+        imap = self._with_login(self._open_imap)
+        try:
+            with self._translate_errors(self.imap):
+                yield Inbox(imap)
+        finally:
+            _close(imap)
+
+    def _open_imap(self, token: str) -> imaplib.IMAP4:
+        with self._translate_errors(self.imap), ExitStack() as on_error:
             url = urlsplit(self.imap)
             tls = ssl.create_default_context(cafile=self.ca_file)
             imap = imaplib.IMAP4_SSL(url.hostname or "", url.port or 993, ssl_context=tls, timeout=TIMEOUT_S)
-            try:
+            on_error.callback(_close, imap)
+            if token:
+                # A second challenge describes a refusal, and the server waits for an empty answer to it.
+                imap.authenticate("XOAUTH2", lambda challenge: b"" if challenge else self._xoauth2(token).encode())
+            else:
                 imap.login(self.username or self.address, self.password)
-                yield Inbox(imap)
-            finally:
-                with suppress(OSError):
-                    imap.shutdown()
+            on_error.pop_all()
+            return imap
+
+    def _with_login(self, action: Callable[[str], T]) -> T:
+        """Call a function with an access token, or with "" for the password. A refused token is refreshed once."""
+        if self.connection is None:
+            return action("")
+        token = self.connection.access_token()
+        try:
+            return action(token)
+        except LoginRefused:
+            return action(self.connection.access_token(rejected=token))
+
+    def _xoauth2(self, token: str) -> str:
+        return f"user={self.username or self.address}\x01auth=Bearer {token}\x01\x01"
 
     def send(
         self,
@@ -191,6 +255,7 @@ class Mailbox:
         text: str,
         *,
         key: str,
+        html: str = "",
         references: Sequence[str] = (),
         files: Sequence[tuple[bytes, str, str]] = (),
         is_automatic: bool = False,
@@ -199,6 +264,7 @@ class Mailbox:
 
         Args:
             key: Determines the Message-ID. Pass the same one in a retry, so that the receiver can drop the duplicate.
+            html: The same content as `text`, for programs that show HTML.
             references: The `references` of the mail that this answers.
             files: Attachments, like those of `Mail`.
             is_automatic: Tells other programs not to answer.
@@ -215,13 +281,19 @@ class Mailbox:
             message["Auto-Submitted"] = "auto-replied"
             message["X-Auto-Response-Suppress"] = "All"
         message.set_content(text)
+        if html:
+            message.add_alternative(html, subtype="html")
         for file in files:
             _attach(message, MailFile(*file))
-        with self._translate_errors(self.smtp):
-            self._transmit(message)
+
+        def transmit(token: str) -> None:
+            with self._translate_errors(self.smtp):
+                self._transmit(message, token)
+
+        self._with_login(transmit)
         return message_id
 
-    def _transmit(self, message: EmailMessage) -> None:
+    def _transmit(self, message: EmailMessage, token: str) -> None:
         url = urlsplit(self.smtp)
         host = url.hostname or ""
         tls = ssl.create_default_context(cafile=self.ca_file)
@@ -233,7 +305,11 @@ class Mailbox:
         with closing(smtp):  # Without QUIT, whose failure would have an accepted message sent again.
             if uses_starttls:
                 smtp.starttls(context=tls)
-            smtp.login(self.username or self.address, self.password)
+            if token:
+                smtp.ehlo()
+                smtp.auth("XOAUTH2", lambda challenge=b"": "" if challenge else self._xoauth2(token))
+            else:
+                smtp.login(self.username or self.address, self.password)
             smtp.send_message(message)
 
     @contextmanager
@@ -243,11 +319,16 @@ class Mailbox:
         except (OSError, imaplib.IMAP4.error) as error:  # An SMTPException is an OSError.
             code = _smtp_code(error)
             problem = f"{server} failed for {self.address}: {error}"
-            if code in _SMTP_LOGIN_CODES or "AUTHENTICATIONFAILED" in problem:
+            if code in _SMTP_LOGIN_CODES or any(each in problem for each in _IMAP_LOGIN_ERRORS):
                 raise LoginRefused(problem) from None
             if code >= 500:
                 raise PermanentError(problem) from None
             raise Outage(problem) from None
+
+
+def _close(imap: imaplib.IMAP4) -> None:
+    with suppress(OSError):
+        imap.shutdown()
 
 
 def _set_ids(message: EmailMessage, message_id: str, references: Sequence[str]) -> None:
@@ -300,6 +381,21 @@ class Inbox:
         elif not last_uid:  # Everything in the inbox is older than yesterday.
             last_uid = self._announced("UIDNEXT") - 1
         return [f"{self._prefix}{uid}" for uid in new_uids], f"{self._prefix}{last_uid}"
+
+    def end(self) -> str:
+        """Return the cursor after which only the mail comes that has not arrived yet."""
+        return f"{self._prefix}{self._announced('UIDNEXT') - 1}"
+
+    def latest(self, containing: str, count_max: int) -> list[str]:
+        """Return the ids of the newest messages that contain a text, which may be empty."""
+        query = ["ALL"]
+        if containing:
+            query = ["CHARSET", "UTF-8", "TEXT"]
+            # imaplib sends this as the last argument, with its length. So the text cannot add a command.
+            self._imap.literal = containing.encode(errors="replace")  # type: ignore[assignment]
+        matches = self._data_of(self._imap.uid("SEARCH", *query))[0] or b""
+        uids = sorted(map(int, matches.split()))
+        return [f"{self._prefix}{uid}" for uid in uids[-count_max:]]
 
     def read(self, mail_id: str, bytes_max: int) -> bytes:
         """Return the start of a message, or nothing if it is gone."""

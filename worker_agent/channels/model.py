@@ -5,20 +5,35 @@ from __future__ import annotations
 import hmac
 import re
 from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+from pydantic import ConfigDict, with_config
 
 from coordinator.api.records import ThreadEvent
 from coordinator.features.threads.calls import File
+from worker_agent.channels.formatting.styled import Span
+
+Markup = Literal["markdown", "spans", "plain"]
 
 _LINK_CODE = re.compile(r"\s*(link-[0-9a-f]{20})[ \t\r]*(?:\n|$)", re.IGNORECASE)
 """80 bits cannot be guessed. Only a whole first line counts, so that forwarding somebody's text links nothing."""
 _ANSWER = re.compile(r"\s*(yes|no) +([0-9]{6,})\.?[ \t\r]*(?:\n|$)", re.IGNORECASE)
-_ANSWER_WITHOUT_CODE = re.compile(r"\s*(yes|no)[.!]?\s*", re.IGNORECASE)
-_RESET = re.compile(r"\s*/new[ \t\r]*(?:\n|$)", re.IGNORECASE)
+_ANSWER_WITHOUT_CODE = re.compile(
+    r"\s*(yes|yeah|yep|ok|okay|sure|no|nope)([ ,]+(please|thanks|thank you|go ahead|do it))*[.!]*\s*", re.IGNORECASE
+)
+_COMMAND = re.compile(r"\s*/(new|start|stop)(?!\S)([^\n]*)", re.IGNORECASE)
 _UNLINK = re.compile(r"\s*/unlink(?: +([0-9]+))?[ \t\r]*(?:\n|$)", re.IGNORECASE)
 ANSWER_CHARS_MAX = 120
 """The room that a message leaves for saying how to answer it."""
 
+crosses_releases = with_config(ConfigDict(extra="ignore"))
+"""Marks a record in the arguments of a channel's tasks, which then ignore its unknown fields.
 
+In a rolling upgrade, the sender's release may have a field that the receiver's lacks. A refusal would lose the message.
+"""
+
+
+@crosses_releases
 @dataclass(frozen=True)
 class Media:
     """An attachment that is still at the provider. It is downloaded only if its sender is linked."""
@@ -27,20 +42,32 @@ class Media:
     """What `Channel.download` needs, such as an id or a URL."""
     media_type: str
     filename: str = ""
+    size_bytes: int = 0
+    """0 if it is unknown."""
 
 
+@crosses_releases
 @dataclass(frozen=True)
 class Incoming:
     """A message whose sender the channel has verified."""
 
     id: str
-    """The same in every delivery of this message, and in no other from this address."""
+    """The same in every delivery and every edit of this message, and in no other from this address."""
     address: str
     """The sender, and where replies go. One sender must always have the same spelling."""
     text: str = ""
+    """Only what the sender has written. Its first line can be a command, a code or an answer."""
     media: list[Media] = field(default_factory=list)
     details: dict[str, str] = field(default_factory=dict)
     """What a reply needs, such as a subject. See `Outgoing.details`."""
+    quoted: str = ""
+    """The message that this one replies to. The model gets its start, marked as data."""
+    shared: dict[str, str] = field(default_factory=dict)
+    """Other content by a label of the channel's own, such as "Location" or "Forwarded". It is marked as data too."""
+    is_edit: bool = False
+    """Whether this is a new version of the message with this `id`."""
+    unsupported: str = ""
+    """If the channel cannot read it, its kind, such as "stickers". The sender is told so, and there is no turn."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +84,10 @@ class Outgoing:
     """For an approval: each button's label, and the text that it must send back."""
     details: dict[str, str] = field(default_factory=dict)
     """Those of the user's latest message in this channel."""
+    spans: list[Span] = field(default_factory=list)
+    """The formatting of `text`, if the channel's `markup` is "spans"."""
+    is_markdown: bool = False
+    """Whether `text` is Markdown. An approval or an error never is, and must be shown as it is."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +96,15 @@ class Answer:
 
     is_yes: bool
     code: str
+
+
+class Command(NamedTuple):
+    """A first line such as "/new"."""
+
+    name: str
+    """In lower case, without the slash."""
+    rest: str
+    """The remainder of the message, if more follows on the command's own line."""
 
 
 def find_link_code(text: str) -> str:
@@ -80,13 +120,18 @@ def find_answer(text: str) -> Answer | None:
 
 
 def is_answer_without_code(text: str) -> bool:
-    """Return whether a message is only "yes" or "no"."""
+    """Return whether a message is only a yes or a no, such as "OK" or "Yes please"."""
     return bool(_ANSWER_WITHOUT_CODE.fullmatch(text))
 
 
-def is_reset(text: str) -> bool:
-    """Return whether a message's first line is "/new"."""
-    return bool(_RESET.match(text))
+def find_command(text: str) -> Command | None:
+    """Return the command "/new", "/start" or "/stop" with which a message starts, if any."""
+    match = _COMMAND.match(text)
+    if match is None:
+        return None
+    # Below a lone command, a mail has only its signature and its subject.
+    rest = text[match.start(2) :].strip() if match[2].strip() else ""
+    return Command(match[1].lower(), rest)
 
 
 def find_unlink_code(text: str) -> str | None:
@@ -112,26 +157,3 @@ def text_of(event: ThreadEvent) -> str:
     if event.error_code in ("internal_error", "expired"):  # The cluster's texts for these are not whole sentences.
         return f"Sorry, {event.text}."
     return event.text
-
-
-def split(text: str, chars_max: int) -> list[str]:
-    """Divide a text into parts of at most `chars_max` UTF-16 units, which is how providers count."""
-    parts = []
-    rest = text.strip()
-    while rest:
-        # A character that needs two units is dropped if the limit falls between them.
-        part = rest[:chars_max].encode("utf-16-le")[: 2 * chars_max].decode("utf-16-le", "ignore")
-        if len(part) < len(rest):
-            part = _cut_at_break(part)
-        parts.append(part.rstrip())
-        rest = rest[len(part) :].strip()
-    return parts
-
-
-def _cut_at_break(part: str) -> str:
-    """Shorten a part to the end of a paragraph, or else of a line or a word, if there is one in its second half."""
-    for separator in ("\n\n", "\n", " "):
-        end = part.rfind(separator, len(part) // 2)
-        if end > 0:
-            return part[:end]
-    return part

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import assert_never
 
 from coordinator.api.records import Attachment, ThreadEvent
 from coordinator.common.model.errors import Refused
 from coordinator.features.threads.calls import File
 from worker_agent.channels import model
+from worker_agent.channels.buttons import Buttons, Question
+from worker_agent.channels.formatting.rendering import split_source, to_plain, to_spans
+from worker_agent.channels.formatting.styled import Span, Styled, split
 from worker_agent.channels.links import Link, Links
-from worker_agent.channels.model import Outgoing
+from worker_agent.channels.model import Markup, Outgoing
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
-from worker_agent.errors import PermanentError
+from worker_agent.errors import Outage, PermanentError
 from worker_agent.sdk.context import Context, current_context
+
+MARKDOWN_CHARS_MAX = 100_000
+"""A longer reply is sent as it is, because parsing it would hold up the event loop."""
 
 
 @dataclass(frozen=True)
@@ -23,17 +30,45 @@ class _Part:
     attachment: Attachment | None = None
     approval_id: str = ""
     """Set on the last text of an approval, which says how to answer it."""
+    spans: list[Span] = field(default_factory=list)
+    is_markdown: bool = False
 
 
-def _parts_of(event: ThreadEvent, text_chars_max: int) -> list[_Part]:
-    texts = model.split(model.text_of(event), text_chars_max - model.ANSWER_CHARS_MAX)
-    parts = [_Part(text) for text in texts]
-    if event.type == "approval":
+def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Part]:
+    text = model.text_of(event)
+    # An approval must show exactly what it is for. As Markdown, it could hide an address behind a link's label.
+    # So could a stranger whom a notice quotes.
+    if event.type != "assistant" or event.is_notice or len(text) > MARKDOWN_CHARS_MAX:
+        return [_Part(each.text) for each in split(Styled(text), chars_max)]
+    match markup:
+        case "markdown":
+            return [_Part(each, is_markdown=True) for each in split_source(text, chars_max)]
+        case "spans":
+            return [_Part(each.text, spans=each.spans) for each in split(to_spans(text), chars_max)]
+        case "plain":
+            return [_Part(each.text) for each in split(to_plain(text), chars_max)]
+        case _:
+            assert_never(markup)
+
+
+def _parts_of(event: ThreadEvent, provider: Provider) -> list[_Part]:
+    parts = _text_parts(event, provider.markup, provider.text_chars_max - model.ANSWER_CHARS_MAX)
+    if event.type == "approval" and not event.takes_code:
         parts[-1] = replace(parts[-1], approval_id=event.id)
     for attachment in event.attachments:
         name = attachment.filename or attachment.media_type
         parts.append(_Part(f"[File {name}]", attachment))
     return parts
+
+
+async def send_once(provider: Provider, address: str, text: str, *, details: dict[str, str]) -> None:
+    """In a step, send a text to an address that is not linked. If that fails, it is not tried again."""
+    ctx = current_context()
+    try:
+        with unknown_errors_as_outages(provider):
+            await provider.send(Outgoing(id=ctx.idempotency_key, address=address, text=text, details=details))
+    except (Outage, PermanentError) as error:
+        ctx.log.warning("the message was not delivered: %s", error)
 
 
 class Deliverer:
@@ -42,16 +77,20 @@ class Deliverer:
     def __init__(self, provider: Provider, links: Links) -> None:
         self._provider = provider
         self._links = links
+        self._buttons = Buttons(provider)
         self._thread_id = provider.name
 
     async def deliver(self, ctx: Context, position: int, event_id: str, notice: str = "") -> None:
         """Send one event of the user's thread to the linked address, or else the notice of the turn with that id."""
+        await self._buttons.remove_closed(ctx)
         event = ThreadEvent(type="waiting", text=notice) if notice else await self._read(ctx, position, event_id)
-        if event is None:
+        if event is None or event.type == "answer":  # An answer only closes its question.
             return
         details = await ctx.state.get(self._links.details_key, {})
-        for part in _parts_of(event, self._provider.text_chars_max):
-            await ctx.step("send", self._send, part, details)
+        for part in _parts_of(event, self._provider):
+            question = await ctx.step("send", self._send, part, details)
+            if question:
+                await self._buttons.add(ctx, question)
 
     async def _read(self, ctx: Context, position: int, event_id: str) -> ThreadEvent | None:
         """Return a stored event, unless it must no longer be sent."""
@@ -63,24 +102,31 @@ class Deliverer:
         return events[0]
 
     async def _is_open(self, approval_id: str) -> bool:
-        page = await current_context().threads.get(self._thread_id)._page(0, 1)
-        return any(each.id == approval_id for each in page.approvals)
+        status = await current_context().threads.get(self._thread_id)._status()
+        return any(each.id == approval_id for each in status.approvals)
 
-    async def _send(self, part: _Part, details: dict[str, str]) -> None:
+    async def _send(self, part: _Part, details: dict[str, str]) -> Question | None:
+        """Send a part. Return its message if that has buttons."""
         ctx = current_context()
         link = await self._links.read_fresh(ctx)  # The user may have unlinked during an outage.
         if link is None:
-            return
+            return None
         try:
             message = await self._compose(ctx, part, link)
             with unknown_errors_as_outages(self._provider):
-                await self._provider.send(replace(message, details=details))
+                message_id = await self._provider.send(replace(message, details=details))
         except (PermanentError, Refused) as error:
             # The task still succeeds, because dead letters would use up the user's room for tasks.
             ctx.log.warning("the message was not delivered: %s", error)
+            return None
+        if message_id and part.approval_id and self._provider.has_buttons:
+            return Question(approval_id=part.approval_id, address=link.address, message_id=message_id)
+        return None
 
     async def _compose(self, ctx: Context, part: _Part, link: Link) -> Outgoing:
-        message = Outgoing(id=ctx.idempotency_key, address=link.address, text=part.text)
+        message = Outgoing(
+            id=ctx.idempotency_key, address=link.address, text=part.text, spans=part.spans, is_markdown=part.is_markdown
+        )
         if part.attachment is not None:
             content = await ctx.threads.get(self._thread_id).download(part.attachment)
             return replace(message, file=File(content, part.attachment.media_type, part.attachment.filename))

@@ -6,30 +6,45 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from worker_agent.channels.model import Media, Outgoing
+from worker_agent.channels.model import Markup, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
 
 
-class Provider(Protocol):
-    """The part of `Channel` that its tasks call. The members are documented there."""
+class Linkable(Protocol):
+    """The part of a channel that its links need. The members are documented in `Channel`."""
 
     name: str
-    text_chars_max: int
-    has_buttons: bool
-    answer_code_digits: int
-
-    async def send(self, message: Outgoing) -> None:
-        """Return once the provider has accepted a message."""
-
-    async def download(self, media: Media) -> bytes:
-        """Return the content of an attachment."""
 
     async def invite(self, code: str) -> str:
         """Return what a user must do to link an address."""
 
 
+class Provider(Linkable, Protocol):
+    """The part of `Channel` that its tasks call. The members are documented there."""
+
+    text_chars_max: int
+    has_buttons: bool
+    answer_code_digits: int
+    markup: Markup
+    typing_renewal_s: float
+    joins_messages: bool
+    answers_strangers: bool
+
+    async def send(self, message: Outgoing) -> str | None:
+        """Return once the provider has accepted a message."""
+
+    async def remove_buttons(self, address: str, message_id: str) -> None:
+        """Remove the buttons of a message."""
+
+    async def show_typing(self, address: str) -> None:
+        """Show the typing indicator."""
+
+    async def download(self, media: Media) -> bytes:
+        """Return the content of an attachment."""
+
+
 @contextmanager
-def unknown_errors_as_outages(provider: Provider) -> Iterator[None]:
+def unknown_errors_as_outages(provider: Linkable) -> Iterator[None]:
     """Turn any error of a call to the provider into an Outage, unless it is a PermanentError."""
     try:
         yield

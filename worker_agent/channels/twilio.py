@@ -12,6 +12,9 @@ from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.errors import Outage, PermanentError
 
 TIMEOUT_S = 30
+_OPT_OUT_WORDS = {"stop", "stopall", "unsubscribe", "cancel", "end", "quit", "revoke", "optout"}
+_OPT_IN_WORDS = {"start", "unstop"}
+"""Carriers reserve these. Twilio passes them on, but it also blocks or unblocks our messages to their sender."""
 
 
 class Twilio(WebhookChannel):
@@ -19,6 +22,7 @@ class Twilio(WebhookChannel):
 
     name = "sms"
     text_chars_max = 1_600
+    markup = "plain"
 
     def __init__(
         self, *, account_sid: str, auth_token: str, number: str, url: str, api_url: str = "https://api.twilio.com"
@@ -59,7 +63,13 @@ class Twilio(WebhookChannel):
             url = form.get(f"MediaUrl{number}")
             if url:
                 media.append(Media(url, form.get(f"MediaContentType{number}", "")))
-        return Incoming(id=form["MessageSid"], address=form["From"], text=form["Body"], media=media)
+        text = form["Body"].strip()
+        if text.lower() in _OPT_OUT_WORDS:
+            text = "/stop"
+        elif text.lower() in _OPT_IN_WORDS:
+            text = "/start"
+        unsupported = "" if text or media else "this kind of message"
+        return Incoming(id=form["MessageSid"], address=form["From"], text=text, media=media, unsupported=unsupported)
 
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""

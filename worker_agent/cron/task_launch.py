@@ -16,6 +16,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.options import parse_json_object
 from coordinator.common.rpc.retry import may_retry
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
 from coordinator.features.tasks.router import TaskRouter
 
@@ -42,7 +43,7 @@ class TaskLaunch:
         """Cancel the task, and wait up to `grace_s` for it to stop."""
         with suppress(TimeoutError, CoordinatorError):
             async with asyncio.timeout(max(grace_s, RETRY_S)):
-                handle = await asyncio.shield(self._submission)
+                handle = await shield(self._submission)
                 await handle.cancel()
                 await asyncio.wait([self.outcome])
 

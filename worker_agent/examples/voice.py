@@ -1,5 +1,7 @@
 """A voice pipeline: speech to text, a language model, text to speech. Each stage has a pool and scales separately.
 
+It answers recordings, such as voice messages. For live calls, see tools/docs/agents/phone.md.
+
 Set OPENAI_API_KEY or OPENAI_BASE_URL. Piper is under the GPL and runs as a separate program.
 
     pip install 'fleet-coordinator[llm]' faster-whisper piper-tts

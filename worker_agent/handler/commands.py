@@ -13,6 +13,7 @@ from worker_agent.runtime.requests import Changes, Invocation, Request
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.webhooks.endpoint import Routed
 from worker_agent.webhooks.model import Reply
+from worker_agent.webhooks.relay import AdmittedCall
 
 SPARE_ARGUMENT = "--spare"
 """Makes a handler process import the app's libraries while it waits. See preload.py."""
@@ -41,8 +42,24 @@ RunResult: TypeAlias = tuple[HandlerResult, Changes]
 """An attempt's result and its uncommitted state changes."""
 
 
-class Load(Request[tuple[str, dict[str, tuple[int, int]]]]):
-    """Return the app's definitions, as a hex-encoded RegisterAppRequest, and each pool's slots and processes."""
+@dataclass(frozen=True, kw_only=True)
+class PoolNeeds:
+    """What an app asks of each instance for one pool."""
+
+    slots: int
+    """The app's number if it `is_sized`. Otherwise that of an autoscaled instance."""
+    processes: int
+    """0 if the pool shares its processes with others."""
+    is_sized: bool
+    """Whether the app has set its slots or its processes."""
+    batch_slots: int
+    """Enough for two of its largest batches."""
+    plain_tasks: list[str]
+    """The tasks of which each attempt takes a thread."""
+
+
+class Load(Request[tuple[str, dict[str, PoolNeeds]]]):
+    """Return the app's definitions, as a hex-encoded RegisterAppRequest, and its pools by name."""
 
     settings: SdkSettings
 
@@ -167,7 +184,13 @@ class AnswerWebhook(Request[Reply]):
     result: str = "null"
 
 
-WebhookCommand: TypeAlias = VerifyWebhook | RouteWebhook | AnswerWebhook
+class AdmitCall(Request[AdmittedCall]):
+    """Return whose call a verified WebSocket carries. The request's body is its first message. Raises Forbidden."""
+
+    request: RawRequest
+
+
+WebhookCommand: TypeAlias = VerifyWebhook | RouteWebhook | AnswerWebhook | AdmitCall
 Command: TypeAlias = (
     Load
     | TakeSnapshot

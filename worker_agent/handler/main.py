@@ -20,6 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
+from inspect import iscoroutinefunction
 from typing import Any, NamedTuple, assert_never
 
 if __name__ == "__main__":
@@ -44,6 +45,7 @@ from worker_agent.errors import (
 from worker_agent.handler.commands import (
     SPARE_ARGUMENT,
     SPARE_OUTDATED,
+    AdmitCall,
     AnnounceMessage,
     AnswerWebhook,
     Cancel,
@@ -58,6 +60,7 @@ from worker_agent.handler.commands import (
     ListWebhooks,
     Load,
     Ping,
+    PoolNeeds,
     RouteWebhook,
     RunAttempt,
     RunResult,
@@ -142,6 +145,8 @@ class _Service:
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
         self._starts: dict[int, float] = {}
         """By attempt number, when its handler was called. Sent with the next latencies or with the result."""
+        self._overdue: set[int] = set()
+        """The running attempts that have reached their timeout."""
 
     async def _dispatch(self, _: int, command: Command) -> Response:
         match command:
@@ -162,6 +167,8 @@ class _Service:
                 self._cancel(number)
                 return command.respond(None)
             case HandleTimeout(number):
+                if number in self._running:
+                    self._overdue.add(number)
                 return command.respond(self._runner.handle_timeout(self._running.get(number, [None])[0]))
             case AnnounceMessage(task_id, attempt, message_id, may_take):
                 self._runner.interrupt(task_id, attempt, message_id, may_take)
@@ -181,7 +188,7 @@ class _Service:
                 return command.respond(await self._runner.check_dependencies(timeout_s))
             case ListWebhooks():
                 return command.respond(list(self._loaded_app().webhooks))
-            case VerifyWebhook() | RouteWebhook() | AnswerWebhook():
+            case VerifyWebhook() | RouteWebhook() | AnswerWebhook() | AdmitCall():
                 return await serve_webhook(self._loaded_app(), command)
             case Close():
                 await self._close()
@@ -194,14 +201,14 @@ class _Service:
             raise self._app
         return self._app
 
-    def _load(self, settings: SdkSettings) -> tuple[str, dict[str, tuple[int, int]]]:
+    def _load(self, settings: SdkSettings) -> tuple[str, dict[str, PoolNeeds]]:
         app = self._loaded_app()
         PROCESS.refuses_unattributed = settings.llm.refuse_unattributed
         self._runner = Runner(app, settings)
         tasks = [handler.definition for handler in app.handlers.values()]
         self._pools = {task.name: task.pool for task in tasks}
         definitions = catalog_pb2.RegisterAppRequest(tasks=tasks, pipelines=app.pipelines.values())
-        return definitions.SerializeToString().hex(), dict(app.pools())
+        return definitions.SerializeToString().hex(), {name: _needs_of(app, name) for name in app.pools()}
 
     async def _start(self) -> None:
         try:
@@ -225,6 +232,7 @@ class _Service:
             return (result, changes), log.is_used
         finally:
             del self._running[number]
+            self._overdue.discard(number)
             if log.is_used:
                 log.flush()
                 self._logs.write(number, None)
@@ -263,7 +271,8 @@ class _Service:
                 if type(cause).__name__ == "BdbQuit":  # From pdb.set_trace().
                     cause.add_note(_debugging_advice())
                 log.flush()
-                log.write(format_traceback(raised))
+                if not self._was_stopped(number, raised):
+                    log.write(format_traceback(raised))
                 log_failure(raised, invocation)
                 is_permanent = isinstance(cause, PermanentError | InvalidRequest | Forbidden)
                 outcome = task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED
@@ -279,6 +288,11 @@ class _Service:
             ), Changes()
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, finish_reason=reason), changes
 
+    def _was_stopped(self, number: int, error: BaseException) -> bool:
+        """Return whether an error is an ordinary cancellation. After a timeout, its traceback shows what has hung."""
+        task, _log = self._running[number]
+        return isinstance(error, asyncio.CancelledError) and task.cancelling() > 0 and number not in self._overdue
+
     def _cancel(self, number: int) -> None:
         if number in self._running:
             task, log = self._running[number]
@@ -293,6 +307,20 @@ class _Service:
             await self._runner.close()
         except (Exception, Throttled):
             traceback.print_exc()
+
+
+def _needs_of(app: App, pool: str) -> PoolNeeds:
+    size = app.pools()[pool]
+    handlers = [each for each in app.handlers.values() if each.definition.pool == pool]
+    # A batch takes only one thread for all its tasks.
+    plain = [each for each in handlers if not each.batch_size and not iscoroutinefunction(each.function)]
+    return PoolNeeds(
+        slots=size.slots,
+        processes=size.processes,
+        is_sized=size.is_sized,
+        batch_slots=2 * max(each.batch_size for each in handlers),
+        plain_tasks=[each.definition.name for each in plain],
+    )
 
 
 def _retry_after_s(error: BaseException) -> float:

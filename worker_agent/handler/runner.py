@@ -164,7 +164,7 @@ class Runner:
         inbox = Inbox(invocation, handler.definition.serial, runtime, replay, decode)
         self._inboxes[invocation.task_id, invocation.attempt] = inbox
         context = Context(invocation, runtime, replay, self._resources, inbox, meter)
-        context._is_serial_in_thread = handler.definition.is_serial_in_thread
+        context._definition = handler.definition
         self._contexts[asyncio.current_task()] = context
         span = _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext()
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])

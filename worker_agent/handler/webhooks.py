@@ -7,12 +7,13 @@ import json
 from typing import assert_never
 
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unreachable
-from worker_agent.handler.commands import AnswerWebhook, RouteWebhook, VerifyWebhook, WebhookCommand
+from worker_agent.handler.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook, WebhookCommand
 from worker_agent.handler.loader import locate_error
 from worker_agent.handler.runner import describe_error
 from worker_agent.runtime.requests import Response
 from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
+from worker_agent.webhooks.relay import RelayVerifier
 
 
 async def serve_webhook(app: App, command: WebhookCommand) -> Response:
@@ -30,6 +31,10 @@ async def serve_webhook(app: App, command: WebhookCommand) -> Response:
                 return command.respond((None, routed) if isinstance(routed, Reply) else (routed, None))
             case AnswerWebhook(_, task_id, state, result):
                 return command.respond(await webhook.answer(request, Outcome(task_id, state, json.loads(result))))
+            case AdmitCall():
+                if not isinstance(webhook.verifier, RelayVerifier):
+                    raise Forbidden(f"webhook {sent.path} takes no calls")
+                return command.respond(webhook.verifier.admit(request))
             case _:
                 assert_never(command)
     except (Forbidden, InvalidRequest, Unreachable):

@@ -201,8 +201,8 @@ class Link(FrameProtocol):
         """Serve a new call."""
         raise ValueError("the peer has opened a call")
 
-    def on_ping(self) -> None:
-        """Handle a ping from the peer."""
+    def on_ping(self, number: int) -> None:
+        """Handle a ping from the peer. The answer to a ping has the same number, which is 0 unless it is timed."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -253,7 +253,7 @@ class Link(FrameProtocol):
             if kind == OPEN:
                 self.on_open(number, data)
             elif kind == PING:
-                self.on_ping()
+                self.on_ping(number)
             elif (call := self.calls.get(number)) is None:
                 continue
             elif kind == MESSAGE:

@@ -73,6 +73,10 @@ class _ClientLink(Link):
             self.on_state(self, True)
         super().on_frame(frame)
 
+    def on_ping(self, number: int) -> None:
+        if number and number in self.calls:
+            self.calls[number].on_ended(None)
+
     def _check_later(self) -> None:
         self._is_checking = True
         self.loop.call_later(until_tick_s(ANSWER_CHECK_S), self._check_answer)
@@ -190,9 +194,7 @@ class Links:
         metadata: Metadata = (),
     ) -> Call:
         """Open a call. It ends with Unreachable if nothing was sent, and with TimedOut after `timeout` seconds."""
-        link, generation = self._links.get(address), self._credentials.generation() if self._credentials else 0
-        if link is None or link.is_closed or link.generation != generation:
-            link = self._connect(address, generation)
+        link = self._link_to(address)
         call, link.idle_pings = Call(link, next(link.numbers), parse), 0
         link.send((OPEN, call.number, msgspec.msgpack.encode((method, timeout, metadata))), OVERHEAD_BYTES)
         if timeout is not None:
@@ -203,6 +205,25 @@ class Links:
             except CoordinatorError as error:
                 call.cancel(error)
         return call
+
+    async def ping(self, address: str, padding_bytes: int = 0) -> None:
+        """Wait for one round trip to a worker, behind whatever the link is sending. Raises CoordinatorError."""
+        link = self._link_to(address)
+        link.idle_pings = 0
+        call = Call(link, next(link.numbers), bytes)  # It is never opened. The answer or the link's failure ends it.
+        link.send((PING, call.number, bytes(padding_bytes)), padding_bytes + OVERHEAD_BYTES)
+        try:
+            await anext(call, None)
+        finally:
+            if not call.is_ended:
+                call.on_ended(None)
+
+    def _link_to(self, address: str) -> _ClientLink:
+        link = self._links.get(address)
+        generation = self._credentials.generation() if self._credentials else 0
+        if link is None or link.is_closed or link.generation != generation:
+            return self._connect(address, generation)
+        return link
 
     def _connect(self, address: str, generation: int) -> _ClientLink:
         old = [*self._retired, *filter(None, [self._links.get(address)])]

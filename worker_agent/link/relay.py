@@ -12,22 +12,28 @@ import logging
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
 from coordinator.api.v1.link_pb2 import RelayRequest, RelayResponse
 from coordinator.common.config.addresses import split_address
-from coordinator.common.model.errors import InvalidRequest, Overloaded, Unreachable
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded, Unreachable
+from coordinator.common.rpc.relaying import copy_both_ways, loopback_port
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.tls.certificates import WORKER_ROLES
 from coordinator.common.tls.interceptor import caller_of
-from worker_agent.link.calls import PIECE_BYTES
 from worker_agent.link.client import CONNECT_S, Links
 
 RELAY_METHOD = "/coordinator.api.v1.LinkService/Relay"
 RELAYED_MAX = 64
-"""The connections that one worker may have relayed here."""
+"""The connections that one worker or client may have relayed here."""
 RETRY_S = 1.0
+PROBE_S_MAX = 5.0
+SEARCH_S_MAX = 20.0
+"""The longest pauses between two direct probes, and between two rounds of detours. Each try costs a handshake, and
+every instance tries while a worker is down or slow: at one round a second, 100 instances would make 400 a second."""
 CANDIDATES_MAX = 3
 """How many third workers are tried in one round."""
 
@@ -81,12 +87,13 @@ class Relays:
     async def _watch(self, address: str) -> None:
         """Look for detours until the direct way works again, or the worker has no shards."""
         search = self._tasks.spawn(self._keep_detour(address))
+        backoff = Backoff(RETRY_S, PROBE_S_MAX, random.Random(), jitter=0.25)
         try:
             while (address in self._links.broken or address in self.detours) and address in await self._workers():
                 if await self._links.probe(address) and (address in self._links.broken or address in self.detours):
                     self._route(address, None)  # TCP could take a minute to notice a repair.
                     return
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(backoff.next_s())
         finally:
             search.cancel()
             self._watched.remove(address)
@@ -95,15 +102,17 @@ class Relays:
                 self._route(address, None)
 
     async def _keep_detour(self, address: str) -> None:
+        backoff = Backoff(RETRY_S, SEARCH_S_MAX, random.Random(), jitter=0.25)
         while True:
             others = {*await self._workers()} - {address, self._links.own_address, *self._links.broken, *self.detours}
             for via in random.sample(sorted(others), min(len(others), CANDIDATES_MAX)):
                 async with self._open(via, address) as detour:
                     if await self._links.probe(address, detour.peer_address) and address in self._links.broken:
                         self._route(address, detour)
+                        backoff.reset()
                         while address not in self._links.broken:  # noqa: ASYNC110
                             await asyncio.sleep(RETRY_S)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(backoff.next_s())
 
     def _route(self, address: str, detour: Detour | None) -> None:
         if detour:
@@ -121,22 +130,20 @@ class Relays:
             ports = []
             for is_peer_port in (False, True):
                 opening = RelayRequest(grpc_address=address, is_peer_port=is_peer_port)
-                server = await asyncio.start_server(partial(self._accept, via, opening), "127.0.0.1", 0)
-                stack.callback(server.close)
-                ports.append(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+                ports.append(await stack.enter_async_context(loopback_port(partial(self._accept, via, opening))))
             yield Detour(via, *ports)
 
     def _accept(self, via: str, opening: RelayRequest, reader: asyncio.StreamReader, writer: Any) -> None:
         async def carry() -> None:
             call = self._links.call(via, RELAY_METHOD, RelayResponse.FromString, opening)
             try:
-                await _copy(reader, writer, call, lambda data: call.write(RelayRequest(data=data)))
+                await copy_both_ways(reader, writer, call, lambda data: call.write(RelayRequest(data=data)))
             finally:
                 call.cancel()
 
         self._tasks.spawn(carry())
 
-    # Carrying another worker's connection
+    # Carrying the connection of another worker, or of a client
 
     async def Relay(self, requests: AsyncIterator[RelayRequest], context: Any) -> None:
         """Serve LinkService.Relay. Only the ports of shard workers can be reached."""
@@ -144,6 +151,8 @@ class Relays:
         name, address = caller.id if caller else "", opening.grpc_address
         if address not in await self._workers():
             raise InvalidRequest(f"cannot relay to {address[:100]!r}, which is not a shard worker's gRPC address")
+        if opening.is_peer_port and caller and caller.role not in WORKER_ROLES:
+            raise Forbidden(f"{name} is not a worker, so it may only be relayed to a gRPC port")
         if self._relayed[name] >= RELAYED_MAX:
             raise Overloaded(f"this worker already relays {RELAYED_MAX} connections for {name}")
         self._relayed[name] += 1
@@ -151,35 +160,8 @@ class Relays:
             async with asyncio.timeout(CONNECT_S):
                 target = await self._links.find_peer_port(address) if opening.is_peer_port else address
                 reader, writer = await asyncio.open_connection(*split_address(target))
-            await _copy(reader, writer, requests, lambda data: context.write(RelayResponse(data=data)))
+            await copy_both_ways(reader, writer, requests, lambda data: context.write(RelayResponse(data=data)))
         except OSError as error:
             raise Unreachable(f"cannot relay to {address}: {error!r}") from None
         finally:
             self._relayed -= {name: 1}
-
-
-async def _copy(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    messages: AsyncIterator[Any],
-    send: Callable[[bytes], Awaitable[None]],
-) -> None:
-    """Copy between a socket and a call until either ends, and close the socket."""
-
-    async def to_call() -> None:
-        while data := await reader.read(PIECE_BYTES // 2):
-            await send(data)
-
-    async def to_socket() -> None:
-        async for message in messages:
-            writer.write(message.data)
-            await writer.drain()
-
-    directions = [asyncio.create_task(to_call()), asyncio.create_task(to_socket())]
-    with closing(writer):
-        try:
-            await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for each in directions:
-                each.cancel()
-            await asyncio.gather(*directions, return_exceptions=True)

@@ -114,8 +114,8 @@ class ServerLink(Link):
         if self.held_bytes + unsent_bytes > HELD_BYTES_MAX:
             raise ValueError("the peer does not read")
 
-    def on_ping(self) -> None:
-        self.send((PING, 0, b""), OVERHEAD_BYTES)
+    def on_ping(self, number: int) -> None:
+        self.send((PING, number, b""), OVERHEAD_BYTES)
 
     def on_open(self, number: int, data: bytes) -> None:
         if number in self.calls or self.is_closed or len(data) > OPENING_BYTES_MAX:

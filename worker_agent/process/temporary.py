@@ -7,6 +7,7 @@ import hashlib
 import os
 import sys
 import tempfile
+from contextlib import suppress
 
 from coordinator.common.runtime.files import remove_tree
 
@@ -16,8 +17,10 @@ def reset_prefix(parent: str, worker: str) -> str:
     name = f"fleet-tmp-{hashlib.sha256(os.fsencode(worker)).hexdigest()[:8]}"  # The hyphens prevent an import.
     prefix = os.path.join(os.path.realpath(parent), name)
     for path in glob.glob(f"{glob.escape(prefix)}*"):
-        if sys.platform == "win32" or os.lstat(path).st_uid == os.geteuid():
-            remove_tree(path)
+        # The processes of a killed worker may be removing their own directories right now.
+        with suppress(FileNotFoundError):
+            if sys.platform == "win32" or os.lstat(path).st_uid == os.geteuid():
+                remove_tree(path)
     return prefix
 
 

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
+from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
 from coordinator.features.quotas.model import CONSUMABLES, GAUGES, MEASURED, UNCACHED_BUDGETS, USD_DIGITS, has_counter
 from coordinator.features.quotas.policy import Amounts, Subject
 
@@ -62,7 +63,7 @@ class Account:
     __slots__ = ("charged", "held", "limits", "subject", "time_ms")
 
     time_ms: int
-    """Never decreases, so a clock that goes back does not refill anything twice."""
+    """Decreases only with a step of the clock, so that leaders whose clocks differ do not refill anything twice."""
     charged: dict[str, float]
     """By limit name."""
     held: dict[str, float]
@@ -75,6 +76,13 @@ class Account:
     def encode(self) -> bytes | None:
         """Return the row to store, or None if all counters are zero."""
         return _encode((self.time_ms, self.charged, self.held)).encode() if self.charged or self.held else None
+
+    def follow_step_back(self, now_ms: int) -> bool:
+        """Count from `now_ms` if the clock was set back, and return whether it was. Otherwise no rate would drain."""
+        was_set_back = now_ms + CLOCK_STEP_MS_MIN <= self.time_ms
+        if was_set_back:
+            self.time_ms = now_ms
+        return was_set_back
 
     def advance(self, now_ms: int) -> None:
         """Drain the rate counters, and reset the budgets whose period has ended."""

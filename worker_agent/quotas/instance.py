@@ -14,7 +14,7 @@ from cachetools import LRUCache
 
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota, SettleQuota
 from coordinator.common.model import Clock
-from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
+from coordinator.common.model.errors import CoordinatorError, GrantExpired, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
@@ -80,7 +80,7 @@ class InstanceQuotas:
         request.instance, request.ttl_s = self._id, self._ttl_s
         try:
             return self._accept(await self._client.router.reserve_call(request, tokens, cost_usd))
-        except (QuotaExceeded, QuotaTooSmall):
+        except (QuotaExceeded, QuotaTooSmall, GrantExpired):
             raise
         except CoordinatorError as error:
             raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None

@@ -145,7 +145,9 @@ class Ledger:
             for subject in reservation.subjects:  # An idle ledger has no ticks, so the expiry may be long past.
                 self._accounts[subject].advance(reservation.expires_ms)
             self._expire(reservation_id, reservation)
-        for account in self._accounts.values():
+        for subject, account in self._accounts.items():
+            if account.follow_step_back(self._now_ms):
+                self._changed.add(subject)  # Even if it only refuses, or it would never start to drain.
             account.advance(self._now_ms)
 
     def sweep(self, rows: Iterable[tuple[str, bytes]]) -> None:

@@ -17,11 +17,12 @@ from coordinator.features.threads.history import (
     TEXT_FILE_CHARS_MAX,
     files_start,
     is_text_file,
+    quote_notice,
     repair_calls,
 )
 from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX
 from worker_agent.runtime.history import ThreadHistory
-from worker_agent.runtime.llm.documents import PDF_TYPE, PdfTexts
+from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import digest
@@ -55,7 +56,7 @@ class ChatMessages:
             text_tokens_max = turn.text_tokens_max(tokens_max) if turn.tokens > tokens_max else None
             for event in turn.events:
                 message = _message(event)
-                if event.attachments:
+                if event.attachments and not event.is_notice:
                     has_content = event.position in with_content
                     message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
                 messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
@@ -76,7 +77,7 @@ class ChatMessages:
         kind = attachment.media_type.lower()
         if attachment.url and kind.startswith("image/"):
             return {"type": "image_url", "image_url": {"url": attachment.url}}
-        if attachment.url or not (kind in IMAGE_TYPES or kind == PDF_TYPE or is_text_file(kind)):
+        if attachment.url or not (kind in (*IMAGE_TYPES, PDF_TYPE, WORD_TYPE) or is_text_file(kind)):
             return name_part(attachment)
         try:
             content = await self.download(attachment)
@@ -89,21 +90,21 @@ class ChatMessages:
             return name_part(attachment)
         if kind in IMAGE_TYPES:
             return {"type": "image_url", "image_url": {"url": _data_url(kind, content)}}
-        if kind != PDF_TYPE:
+        if is_text_file(kind):
             text = content.decode(errors="replace")
             if len(text) > TEXT_FILE_CHARS_MAX:
                 text = text[:TEXT_FILE_CHARS_MAX] + "\n[The rest of this file is left out, because it is too long.]"
-        elif pdf_as_text:
-            text = await self._recorded_pdf_text(attachment, content)
+        elif pdf_as_text or kind == WORD_TYPE:
+            text = await self._recorded_text(attachment, content)
         else:
             file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
         return {"type": "text", "text": f"{_label(attachment)}\n{text}"}
 
-    async def _recorded_pdf_text(self, attachment: AnyAttachment, content: bytes) -> str:
-        """Return a PDF's text. Another version of pypdf, or a busier machine, would give a replay another one."""
-        extract = partial(self._resources.get(PdfTexts).text_of, content)
-        return await self._replay.read("the text of a PDF", extract, attachment.reference) or ""
+    async def _recorded_text(self, attachment: AnyAttachment, content: bytes) -> str:
+        """Return a document's text. Another version of its parser, or a busier machine, could change it in a replay."""
+        extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
+        return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
     async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
@@ -129,6 +130,8 @@ def workspace_path(attachment: AnyAttachment) -> str:
 
 def _message(event: ThreadEvent) -> Json:
     """Return an event as a message, without its attachments."""
+    if event.is_notice:
+        return {"role": "user", "content": quote_notice(event.text)}
     role = event.type
     message: Json = {"role": role, "content": event.text}
     if role == "tool":

@@ -8,6 +8,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any
 
+from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import NeedsOwnProcess, PermanentError, Throttled, current_throttles
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.logs import AttemptLog, current_logs
@@ -55,7 +56,7 @@ class TaskBatcher:
         if is_alone or len(batch.items) == self._size:
             self._close(batch)
         try:
-            result = (await asyncio.shield(batch.call))[item]
+            result = (await shield(batch.call))[item]
         except asyncio.CancelledError:
             batch.items.remove(item)
             if not batch.items:

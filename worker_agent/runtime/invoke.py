@@ -13,9 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import Suspended, Throttled
 
-# Slots limit concurrency. A thread limit could deadlock plain handlers that wait for their steps or children.
+# Slots and the executor's permits limit concurrency.
+# A limit here could deadlock plain handlers that wait for their steps or children.
 _THREADS = ThreadPoolExecutor(sys.maxsize, "handler")
 _deputy: contextvars.ContextVar[tuple[object, object]] = contextvars.ContextVar("deputy", default=(None, None))
 """A pair from `act_for`: an asyncio task or thread, and the caller on whose behalf it runs."""
@@ -60,7 +62,7 @@ async def invoke(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
         )
         thread = asyncio.get_running_loop().run_in_executor(_THREADS, call)
         try:
-            result = await asyncio.shield(thread)
+            result = await shield(thread)
         except asyncio.CancelledError:
             with contextlib.suppress(Exception, Throttled, Suspended):
                 await thread

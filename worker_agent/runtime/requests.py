@@ -195,6 +195,28 @@ class ReadSecret(Request[str | None]):
     name: str
 
 
+class ReadConnection(Request[str]):
+    """Return the ConnectionRow of one of the user's connections, in hexadecimal. Like a secret, it is not recorded."""
+
+    name: str
+
+
+class WriteConnection(Request[None]):
+    """Apply a ConnectionWrite, in hexadecimal, and return once it is durable. Raises VersionConflict."""
+
+    write: str
+
+
+class ReadBrowserProfile(Request[str]):
+    """Return the user's BrowserProfileRow, in base64. Like a secret, it is not recorded."""
+
+
+class WriteBrowserProfile(Request[None]):
+    """Apply a BrowserProfileWrite, in base64, and return once it is durable. Raises VersionConflict."""
+
+    write: str
+
+
 class CacheVersion(Request[tuple[int | None, CacheTuning]]):
     """See `Versions.cache_version`."""
 
@@ -264,6 +286,8 @@ class Append(Request[int | None]):
     values: dict[str, str | None] = msgspec.field(default_factory=dict)
     """What to put or delete in it, as in `Changes.writes`."""
     checkpoint: Checkpoint | None = None
+    starts_reply: bool = False
+    """Whether it has the first token of a reply, which no hop may hold back."""
 
 
 class StartStep(Request[int]):
@@ -552,6 +576,10 @@ RuntimeRequest: TypeAlias = (
     | ListThreads
     | SearchThreads
     | ReadSecret
+    | ReadConnection
+    | WriteConnection
+    | ReadBrowserProfile
+    | WriteBrowserProfile
     | CacheVersion
     | CacheInvalidate
     | ReadJournal

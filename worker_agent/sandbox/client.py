@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.shielding import shield
 from worker_agent.sandbox.bubblewrap import PROXY_PORT, WORKSPACE
 from worker_agent.sandbox.host import CONTROL_NAME
 from worker_agent.sandbox.network import Network
@@ -117,7 +118,7 @@ class SandboxClient:
                 self._send(marshal.dumps(("kill", number)), [])
 
         stdin = asyncio.StreamWriter(transport, protocol, None, self._loop)
-        return Child(stdin, outputs[0].reader, outputs[1].reader, lambda: asyncio.shield(exited), kill)
+        return Child(stdin, outputs[0].reader, outputs[1].reader, lambda: shield(exited), kill)
 
     async def close(self) -> None:
         """Disconnect, which makes the launcher exit."""

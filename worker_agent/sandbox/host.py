@@ -23,6 +23,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from coordinator.common.runtime.shielding import shield
 from worker_agent.process.restrictions.paths import is_within
 from worker_agent.sandbox.bubblewrap import WORKSPACE, Bubblewrap, StartError
 from worker_agent.sandbox.cgroups import Cgroups, Group
@@ -105,7 +106,7 @@ class Sandbox:
 
     async def stop(self) -> str:
         """Kill all processes and wait until they are gone. Return why they were killed earlier, or ""."""
-        await asyncio.shield(self.begin_stop())
+        await shield(self.begin_stop())
         return self._disk_problem
 
     async def _stop(self) -> None:

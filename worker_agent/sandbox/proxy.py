@@ -91,6 +91,13 @@ class Proxy:
         await self._tasks.close()
         self._resolver.shutdown(wait=False, cancel_futures=True)
 
+    async def close_when(self, event: asyncio.Event) -> None:
+        """Close once an event is set, or this call is cancelled."""
+        try:
+            await event.wait()
+        finally:
+            await self.close()
+
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._clients) >= CONNECTIONS_MAX:
             self.network.refusal(f"one user may not have more than {CONNECTIONS_MAX} connections through the proxy")

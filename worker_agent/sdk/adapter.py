@@ -14,11 +14,12 @@ from coordinator.common.model.logs import PAGE_ENTRIES_MAX, LogPage, holds_value
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value
 from coordinator.features.tasks.waits import WAIT_S_MAX
+from coordinator.features.threads.history import TextMessage
 from coordinator.features.threads.model import OWN_PREFIX
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.chat.references import without_references
-from worker_agent.runtime.llm.documents import PdfTexts
+from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.replay.agent_calls import REQUEST_INPUT
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.records import FileChanges, Role
@@ -109,8 +110,8 @@ class Adapter:
                 changes to the same key, such as a deletion.
             events: Likewise, turns the result into `message_entry` and `result_entry` events. It is called only if the
                 task is a turn of a thread.
-            request: A digest of what the step sends to a model, or `UNKNOWN_REQUEST`. It is compared only after a
-                conflict on a state key, whose old value the request may have held.
+            request: A digest of what the step sends to a model, or of what it makes its requests from. It is compared
+                only after a conflict on a state key, whose old value the request may have held.
         """
         ctx, logs = self.ctx, appends and (lambda result: _encode(appends(result)))
         if isinstance(name, Step):
@@ -252,7 +253,7 @@ class Adapter:
             return key
         if self.ctx.thread:
             return self.ctx.thread.key(key)
-        return None if self.ctx._is_serial_in_thread or self.has_chat_client else key
+        return None if self.ctx._definition.is_serial_in_thread or self.has_chat_client else key
 
     @property
     def has_chat_client(self) -> bool:
@@ -283,7 +284,7 @@ class Adapter:
         message = self.ctx._caller_history.message if self.has_chat_client else self.ctx._message
         return isinstance(prompt, str) and prompt == message
 
-    async def thread_input(self, *, takes_documents: bool = False) -> tuple[list[str], list[Any]]:
+    async def thread_input(self, *, takes_documents: bool = False) -> tuple[list[TextMessage], list[Any]]:
         """Return the unprompted messages since the last turn, and this turn's attachments as `content_part`s.
 
         Args:
@@ -353,7 +354,7 @@ class Adapter:
         Args:
             pdf: The file's content.
         """
-        return await self.ctx.threads._meter.resources.get(PdfTexts).text_of(pdf)
+        return await self.ctx.threads._meter.resources.get(DocumentTexts).text_of(pdf)
 
     async def log_page(self, key: str, *, before: int | None, limit: int) -> LogPage[Any]:
         """Return the last entries of a log before a position. Like `ctx.state.entries`, it journals no copy of them.

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict,
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
 from coordinator.common.model.options import DAY_S, check_id
+from coordinator.features.connections.model import POOL as CONNECTIONS_POOL
+from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import NoticeKind, parse_notices
 from worker_agent.sdk.context import Context
@@ -32,7 +34,7 @@ class TaskOptions(TypedDict, total=False):
     pool: str
     """The pool that runs it. Default: "default"."""
     priority: str
-    """From "P0" (most urgent) to "P6". Default: "P2"."""
+    """From "P0" (most urgent) to "P6". Default: "P2", and "P5" for the runs of a recurring schedule."""
     serial: bool | Literal["thread"]
     """Run each user's serial tasks in this pool one at a time, in submission order. With "thread", only the turns of
     one thread wait for each other."""
@@ -42,6 +44,8 @@ class TaskOptions(TypedDict, total=False):
     """The runs that may fail without a finished step between them. Default: `tasks.attempts_max`."""
     timeout_s: float
     """How long it may run without finishing a step. Default: `tasks.timeout_s`."""
+    loop: str
+    """A cron schedule, in UTC. The task runs at these times for each user who has enabled it with `ctx.enable_loop`."""
     cross_user: bool
     """Let it submit and await the tasks of other users, and tasks without a user."""
     chat: bool
@@ -63,10 +67,16 @@ class Pool(NamedTuple):
 
     slots: int = 0
     processes: int = 0
+    is_sized: bool = False
+    """Whether the app has set either. Otherwise a worker may choose more slots."""
 
 
 class _Channel(Protocol):
     def install(self, app: App, task: str) -> None: ...
+
+
+class _Connection(Protocol):
+    def install(self, app: App, url: str) -> None: ...
 
 
 class App:
@@ -234,7 +244,7 @@ class App:
         """Let users talk to a task through a messaging service. See tools/docs/agents/channels.md.
 
         Args:
-            channel: A `worker_agent.channels.Channel`. Each linked user has a thread whose id is the channel's name.
+            channel: One of `worker_agent.channels`. Each linked user has a thread whose id is the channel's name.
             task: The task of this app that each message is a turn of. It takes `message` or `messages`.
 
         Raises:
@@ -249,6 +259,26 @@ class App:
         if handler is None or not {"message", "messages"} & set(handler.parameters):
             raise ValueError(f"{task!r} cannot serve a channel; pass a task of this app with a parameter `message`")
         channel.install(self, handler.definition.name)
+
+    def connection(self, connection: _Connection, *, url: str) -> None:
+        """Let each user connect an account at an outside service. See tools/docs/agents/connections.md.
+
+        Args:
+            connection: A `worker_agent.connections.Connection`. Tasks use it with `ctx.connection`.
+            url: Where users' browsers reach the gateway. Tell the service to redirect to URL/connections/NAME/callback.
+
+        Raises:
+            ValueError: Its name is taken, or the URL does not use TLS.
+
+        Examples:
+            ```python
+            gmail = Gmail(client_id=os.environ["GOOGLE_CLIENT_ID"], client_secret=os.environ["GOOGLE_CLIENT_SECRET"])
+            app.connection(gmail, url="https://agents.example.com")
+            ```
+        """
+        connection.install(self, url)
+        # Its tasks only wait for other servers, and a slow one must not hold up all users.
+        self._pools.setdefault(CONNECTIONS_POOL, Pool(slots=100))
 
     def plain_model(self, name: str = "plain", *, model: str = "", pool: str = model.DEFAULT_POOL) -> None:
         """Offer the language model itself at /v1/chat/completions, for a chat client's titles, tags and suggestions.
@@ -378,9 +408,11 @@ class App:
 
         Args:
             name: The pool's name, as in `@app.task(pool=...)`.
-            slots: Concurrent tasks, of which a fifth are kept for users who have nothing running. Default: 10, or
+            slots: Concurrent tasks, of which a fifth are kept for users who have nothing running. Default: the
+                worker's `slots`, which is 500, or 10 if it is autoscaled. With `processes`, the default is 10, or
                 enough for two batches per process.
-            processes: Handler processes for this pool alone. By default, all pools share one process.
+            processes: Handler processes for this pool alone. By default, all pools share one process, and a worker
+                with hundreds of slots starts more while they are busy, up to one per core.
 
         Raises:
             ValueError: The name or a number is invalid.
@@ -388,7 +420,7 @@ class App:
         _check_name("pool", name)
         _check_range("slots", slots, 0, 100_000)
         _check_range("processes", processes, 0, 256)
-        self._pools[name] = Pool(slots, processes)
+        self._pools[name] = Pool(slots, processes, is_sized=bool(slots or processes))
 
     def on_startup(self, function: F) -> F:
         """Run a function in each handler process before it takes tasks.
@@ -420,11 +452,14 @@ class App:
     def pools(self) -> dict[str, Pool]:
         """Return the capacity of each pool. Raises ValueError if a configured pool has no task."""
         pools: dict[str, Pool] = {}
+        # The handler with a pool's largest batch comes last, so it decides the default.
         for handler in sorted(self.handlers.values(), key=lambda handler: handler.batch_size):
-            slots, processes = self._pools.get(handler.definition.pool, Pool())
-            default = max(model.DEFAULT_SLOTS, processes, 2 * handler.batch_size * max(processes, 1))
-            pools[handler.definition.pool] = Pool(slots or default, processes)
-        if unused := self._pools.keys() - pools.keys():
+            declared = self._pools.get(handler.definition.pool, Pool())
+            batch_slots = 2 * handler.batch_size * max(declared.processes, 1)  # Two batches for each process.
+            default_slots = max(model.DEFAULT_SLOTS, declared.processes, batch_slots)
+            pools[handler.definition.pool] = declared._replace(slots=declared.slots or default_slots)
+        unused = self._pools.keys() - pools.keys()
+        if unused:
             raise ValueError(f"no task uses pool {min(unused)!r}; check the name in app.pool()")
         return pools
 
@@ -439,16 +474,20 @@ class App:
             raise ValueError(f'serial must be True, False or "thread", got {serial!r}')
         if (mcp := options.get("mcp", False)) not in (True, False, "quick", "task"):
             raise ValueError(f'mcp must be True, False, "quick" or "task", got {mcp!r}')
+        loop_problem = schedule_error(options["loop"]) if "loop" in options else None
+        if loop_problem:
+            raise ValueError(f"loop {options['loop']!r} {loop_problem}")
         definition = TaskDefinition(
             name=options.get("name") or function.__name__,
             pool=options.get("pool", model.DEFAULT_POOL),
-            priority=model.parse_priority(str(options.get("priority", ""))) or model.DEFAULT_PRIORITY,
+            priority=model.parse_priority(str(options.get("priority", ""))),
             serial=bool(serial),
             is_serial_in_thread=serial == "thread",
             on_busy=model.parse_on_busy(str(options.get("on_busy", ""))),
             chat=options.get("chat", False),
             mcp=mcp if isinstance(mcp, str) else "auto" if mcp else "",
             cross_user=options.get("cross_user", False),
+            loop=options.get("loop", ""),
             attempts_max=options.get("attempts_max", 0),
             timeout_s=options.get("timeout_s", 0),
         )

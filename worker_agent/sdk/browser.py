@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from playwright.async_api import Page
 
     from worker_agent.runtime.browser.pool import BrowserPool
+    from worker_agent.runtime.browser.tabs import Tab
 
 T = TypeVar("T")
 
@@ -66,6 +67,12 @@ class Browser:
         with self._hold():  # A replay could not restore the page.
             async with self._pool.page(self._owner, block, self._charge) as page:
                 yield page
+
+    @asynccontextmanager
+    async def _tab(self, name: str, revision: str) -> AsyncIterator[Tab]:
+        """Borrow an agent's tab, inside a step. See `Tabs.take`."""
+        async with self._pool.tab(self._owner, name=name, revision=revision, charge=self._charge) as tab:
+            yield tab
 
 
 class BlockingBrowser(BlockingView[Browser]):

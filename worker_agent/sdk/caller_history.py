@@ -32,6 +32,8 @@ class CallerHistory(NamedTuple):
     messages: list[dict[str, Any]]
     """For a model, ending with that message."""
     is_from_chat_client: bool
+    has_conversation: bool
+    """Whether the caller has sent a list of messages, also to a handler that takes them itself."""
     earlier_count: int
     """How many of `messages` precede that message. It is left out itself if it is empty."""
 
@@ -41,13 +43,15 @@ def read_caller_history(arguments_json: str) -> CallerHistory:
     arguments = json.loads(arguments_json or "{}")
     message = arguments.get("message")
     sent = arguments.get(CALLER_MESSAGES) or arguments.get("messages")
-    if not isinstance(sent, list):
+    has_conversation = isinstance(sent, list)
+    if not has_conversation:
         sent = [{"role": "user", "content": message}]
     converted = [_as_user_data(each) for each in sent]
     return CallerHistory(
         message=message,
         messages=[each for each in converted if each],
         is_from_chat_client=CALLER_MESSAGES in arguments,
+        has_conversation=has_conversation,
         earlier_count=sum(each is not None for each in converted[:-1]),
     )
 

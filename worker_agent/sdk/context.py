@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, Unpack, cast, overload
 from uuid import UUID, uuid4
 
+from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import check_key
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     from worker_agent.runtime.workspace.blocks import Blocks
     from worker_agent.sdk.browser import BlockingBrowser, Browser
     from worker_agent.sdk.cache import BlockingCache, Cache
+    from worker_agent.sdk.connections import BlockingUserConnection, Declaration, UserConnection
     from worker_agent.sdk.llm import BlockingLlm, Llm
     from worker_agent.sdk.threads import BlockingThread, BlockingThreads, OpenToolCalls, Thread, Threads, UserApprovals
     from worker_agent.sdk.workspace import BlockingWorkspace, Workspace
@@ -168,7 +170,7 @@ class Context(_TaskInfo):
         """Those of a task outside a thread. They may hold its caller's history."""
         self._open_calls: OpenToolCalls | None = None
         """None until the handler uses `llm`."""
-        self._is_serial_in_thread = False
+        self._definition = TaskDefinition()
         self._loop = asyncio.get_running_loop()
 
     @cached_property
@@ -206,6 +208,42 @@ class Context(_TaskInfo):
     def secrets(self) -> Secrets:
         """The user's passwords and tokens, which only a step may read."""
         return Secrets(self.user, self._runtime, self._replay)
+
+    def connection(self, connection: Declaration) -> UserConnection:
+        """Return the user's side of a connection to an outside service. See tools/docs/agents/connections.md.
+
+        Args:
+            connection: One that was passed to `App.connection`.
+
+        Raises:
+            InvalidRequest: The task has no user.
+        """
+        from worker_agent.sdk.connections import UserConnection
+
+        if connection.name not in self._connections:
+            self._connections[connection.name] = UserConnection(
+                connection,
+                invocation=self._invocation,
+                runtime=self._runtime,
+                replay=self._replay,
+                inbox=self._inbox,
+                wait_for_signals=self._wait_for_signals,
+                can_ask=self._can_ask_for_code(),
+            )
+        return self._connections[connection.name]
+
+    def _can_ask_for_code(self) -> bool:
+        """Return whether the user's next message can answer this task, in its thread or from a chat client."""
+        if self._invocation.thread:
+            return True
+        definition = self._definition
+        # Only a thread withdraws a question. Here, one that the user ignores would hold up all their later messages.
+        holds_up_others = definition.serial and not definition.is_serial_in_thread
+        return definition.chat and not holds_up_others and self._caller_history.has_conversation
+
+    @cached_property
+    def _connections(self) -> dict[str, UserConnection]:
+        return {}
 
     @cached_property
     def quota(self) -> Quota:
@@ -699,10 +737,10 @@ class Context(_TaskInfo):
         self._submitter.unschedule(name)
 
     async def enable_loop(self, task: TaskFunction | str, *, timezone: str = "") -> None:
-        """Run a task for this user at the times of the cron job that fans it out, once this task commits.
+        """Run a task for this user at the times of its `loop`, or of the cron job that fans it out.
 
-        It is a schedule with the task's name, which `unschedule` deletes. Repeating the call changes nothing. While no
-        such job exists, or it is paused, nothing runs.
+        Once this task commits, it is a schedule with the task's name, which `unschedule` deletes. Repeating the call
+        changes nothing. Without such times, or while the job is paused, nothing runs, and `clusterctl status` warns.
 
         Args:
             task: The function or name of a task that needs no arguments.
@@ -854,6 +892,12 @@ class BlockingContext(_TaskInfo, BlockingView[Context]):
     def secrets(self) -> BlockingSecrets:
         """The user's passwords and tokens, which only a step may read."""
         return BlockingSecrets(self._target.secrets, self._loop)
+
+    def connection(self, connection: Declaration) -> BlockingUserConnection:
+        """See `Context.connection`."""
+        from worker_agent.sdk.connections import BlockingUserConnection
+
+        return BlockingUserConnection(self._target.connection(connection), self._loop)
 
     @property
     def blobs(self) -> BlockingBlobs:

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.differences import Difference
+from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.accounts import OPENAI
@@ -33,13 +34,14 @@ from worker_agent.runtime.llm.chat.request import (
 )
 from worker_agent.runtime.llm.completions import Completions
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
-from worker_agent.runtime.llm.documents import PdfTexts
+from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.errors import ModelError
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
 from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
+from worker_agent.runtime.llm.refused import Refusals
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metrics import record
@@ -159,6 +161,8 @@ class Llm:
             conversation = trim_history(all_messages, prompt_tokens_max)
             fields["messages"] = conversation
         request = ChatRequest.from_fields(fields)
+        if thread and thread.id == PHONE_THREAD:
+            request = replace(request, is_for_caller=True)
         if not allow_references:
             request = replace(request, messages=without_references(request.messages))
         models = self._models(request.model, fallback)
@@ -286,11 +290,14 @@ class Llm:
 
         # Some servers silently drop the beginning of a long prompt, so a window that is known is not left to them.
         window_tokens = settings.window_tokens if model == settings.model else 0
+        refusals = self._meter.resources.get(Refusals)
         return Fitting(
-            self._meter.resources.get(PdfTexts),
+            self._meter.resources.get(DocumentTexts),
             takes_documents=accounts.takes_documents(accounts.parse(model)),
             budget_tokens=window_tokens * 3 // 4,
             on_too_long=ask_for_summary,
+            known_refusals=refusals.get(user=self._context.user, model=model),
+            on_refused=partial(refusals.add, user=self._context.user, model=model),
         )
 
     async def _ask(

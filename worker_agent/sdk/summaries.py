@@ -18,7 +18,7 @@ from coordinator.features.threads.spans import span_of_turns
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
 from worker_agent.runtime.llm.errors import ModelRefusal
-from worker_agent.runtime.metering.prompts import message_text
+from worker_agent.runtime.metering.message_text import message_text
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.threads import summary_entry, write_entries
 

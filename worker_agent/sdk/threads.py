@@ -17,12 +17,13 @@ from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
 from coordinator.features.threads import model
 from coordinator.features.threads.calls import File
-from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT, unasked_messages
+from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT, TextMessage, unasked_messages
 from coordinator.features.threads.search import MATCHES_DEFAULT, new_search
 from worker_agent.runtime.attachments import AnyAttachment, ChatMessages, name_part, workspace_path
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_history, recorded_limits
 from worker_agent.runtime.metering.prompts import cut
+from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.identity import CallIdentity, digest
 from worker_agent.runtime.replay.inbox import Inbox
@@ -106,6 +107,7 @@ class UserApprovals(NamedTuple):
     calls: Sequence[ToolCall] = ()
     outlasts_messages: bool = False
     is_front_end_call: bool = False
+    takes_code: bool = False
 
     def opened(self) -> list[JournalEntry]:
         lines = [
@@ -121,10 +123,12 @@ class UserApprovals(NamedTuple):
                 text=prompt[:SHOWN_CHARS_MAX],
                 outlasts_messages=self.outlasts_messages,
                 is_front_end_call=self.is_front_end_call,
+                takes_code=self.takes_code,
             )
             for name, prompt in self.prompts.items()
         ]
-        return [thread_entry(type="question", signal=" ".join(self.prompts), text=question), *approvals]
+        asked = thread_entry(type="question", signal=" ".join(self.prompts), text=question, takes_code=self.takes_code)
+        return [asked, *approvals]
 
     def closed(self, end: WaitEnd | None) -> list[JournalEntry]:
         answers = {end.name: {"value": end.value, "sender": end.sender}} if end else {}
@@ -285,7 +289,7 @@ class Thread:
         """Return the conversation as messages for `ctx.llm.chat` or another client, ending with this turn's.
 
         A long one begins with its latest summary. What was edited away is left out, and so are messages that still wait
-        for their turn. The latest 20 MiB of images, PDFs and text files are included.
+        for their turn. The latest 20 MiB of images, PDFs, Word and text files are included.
 
         Args:
             pdf_as_text: Give the text of each PDF in place of the document. `ctx.llm` does that itself where needed.
@@ -361,12 +365,14 @@ class Thread:
         """
         return await self._messages.content_part(attachment, pdf_as_text=pdf_as_text)
 
-    async def say(self, text: str, files: Sequence[File] = ()) -> None:
+    async def say(self, text: str, files: Sequence[File] = (), *, is_notice: bool = False) -> None:
         """Add a message of the assistant at once, and create the thread if necessary. A retry does not repeat it.
 
         Args:
             text: The message, of up to 1 MiB.
             files: Its attachments, such as `File(audio, "audio/ogg")`, of up to 20 MiB together.
+            is_notice: Pass True if the text quotes others, as a mail's subject does. A model then reads it as data,
+                and not as its own words. A channel sends it as it is, because Markdown could disguise a link.
 
         Examples:
             ```python
@@ -383,7 +389,7 @@ class Thread:
             return [await self._store(each) for each in files]
 
         def events(stored: list[dict[str, str]]) -> list[JournalEntry]:
-            return [thread_entry(self.id, type="assistant", text=text, attachments=stored)]
+            return [thread_entry(self.id, type="assistant", text=text, attachments=stored, is_notice=bool(is_notice))]
 
         self._inbox.note_effect()
         identity = CallIdentity("ctx.thread.say", digest(["ctx.thread.say", [self.id, text]]), role="bookkeeping")
@@ -425,18 +431,41 @@ class Thread:
         """
 
         async def has_resident() -> str:
-            page = await self._page(0, 1)
-            return json.dumps(page.thread.has_resident)
+            status = await self._status()
+            return json.dumps(status.thread.has_resident)
 
         if json.loads(await self._replay.read(f"thread {self.id}", has_resident, "has_resident") or ""):
             raise model.has_resident(self.id)
         self._inbox.note_effect()
         await write_entries(self._replay, "ctx.thread.reset", self.id, [thread_entry(self.id, type="reset")])
 
+    async def stop(self) -> int:
+        """Cancel the turns that have not ended, and return how many there were. Their text so far is kept.
+
+        In a turn of this thread, that applies only to the earlier turns.
+        """
+
+        async def count() -> int:
+            status = await self._status()
+            turn_ids = [each.id for each in status.thread.turns]
+            return turn_ids.index(self._invocation.task_id) if self._invocation.task_id in turn_ids else len(turn_ids)
+
+        def events(turn_count: int) -> list[JournalEntry]:
+            return [thread_entry(self.id, type="stop")] if turn_count else []
+
+        self._inbox.note_effect()
+        identity = CallIdentity("ctx.thread.stop", digest(["ctx.thread.stop", self.id]), role="bookkeeping")
+        turn_count: int = await self._replay.step(identity, count, ResultType(), events=events)
+        return turn_count
+
     async def delete(self) -> None:
         """Delete the thread at once, with its attachments and its keys, and cancel its turns."""
         self._inbox.note_effect()
         await write_entries(self._replay, "ctx.thread.delete", self.id, [thread_entry(self.id)])
+
+    async def _status(self) -> ThreadPage:
+        """Return the `thread` with its turns, and all open `approvals`, as they are now. It is not recorded."""
+        return await self._page(before=0, limit=1)  # Every page has those, so this is the smallest.
 
     async def _page(self, before: int, limit: int) -> ThreadPage:
         """Return a page as it is now. It is not recorded."""
@@ -458,6 +487,8 @@ class Thread:
         )
         if history.is_cut or history.tokens > history.limits.summary_tokens:
             self._ask_for_summary(history.limits.summary_tokens)
+        parts = ThreadParts(self.id, history.turns, summary=history.summary, summary_position=history.last_summary)
+        self._meter.note_history(parts)
         return history
 
     def _ask_for_summary(self, tokens_max: int) -> None:
@@ -470,7 +501,7 @@ class Thread:
             self._asked_tokens_max = tokens_max
             self._meter.event_for_next_call = long_history_entry(tokens_max=tokens_max)
 
-    async def _input(self, *, takes_documents: bool) -> tuple[builtins.list[str], builtins.list[Any]]:
+    async def _input(self, *, takes_documents: bool) -> tuple[builtins.list[TextMessage], builtins.list[Any]]:
         """See `Adapter.thread_input`."""
         own_turns = self._own_turns()
         own_position = self._invocation.thread_position
@@ -514,6 +545,7 @@ class BlockingThread(BlockingView[Thread]):
     search = blocking(Thread.search)
     set_title = blocking(Thread.set_title)
     reset = blocking(Thread.reset)
+    stop = blocking(Thread.stop)
     delete = blocking(Thread.delete)
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from coordinator.common.runtime.shielding import shield
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.workspace import beneath
@@ -94,7 +95,7 @@ class Workspace:
         try:
             async with asyncio.timeout(timeout_s):
                 status = await child.wait()
-                await asyncio.shield(reading)
+                await shield(reading)
         except TimeoutError:
             is_timed_out = True
             child.kill()

@@ -27,7 +27,7 @@ They, and the number of heartbeats that may go unanswered, also grow while this 
     HANDSHAKING  Welcome                     Welcome -> OPEN; Redirect, failure or timeout -> next;
                                              final Farewell -> ENDED (exit 1)
     OPEN         grants, assignments,        failure, Redirect, Farewell -> next;
-                 dispatches                  three unanswered heartbeats, with no other message or no lease -> next;
+                 dispatches                  three unanswered heartbeats, with no other message or for a lease -> next;
                                              final Farewell -> ENDED (exit 0); StopRequested -> LEAVING
     LEAVING      Farewell                    Farewell, failure or timeout -> ENDED (exit 0)
     ENDED        nothing
@@ -156,6 +156,8 @@ class WorkerSession:
         self._timeout_factor = 1.0
         self.lateness = Lateness()
         self._leader_slowdown = 1.0
+        self.is_slow = False
+        """Whether the leader has taken this worker out of the in-sync sets for being slow."""
         self._stream = 0
         self._address = ""
         self._was_granted = False
@@ -417,9 +419,11 @@ class WorkerSession:
 
     def _send_heartbeat(self, now: Monotonic) -> None:
         # While other messages arrive, the grants are probably behind them, and reconnecting would only add load.
+        # Wait for as long as a grant could still give a lease, even if the worker has none now.
         unanswered_max = round(self.slowdown() * self._times.unanswered_max)
         is_silent = self._sequence - self._sequence_at_last_message >= unanswered_max
-        if len(self._sent) >= unanswered_max and (is_silent or not self.has_lease(now)):
+        is_too_late = now >= min(self._sent.values(), default=now) + self._lease_s
+        if len(self._sent) >= unanswered_max and (is_silent or is_too_late):
             self._fail(now, f"leader {self._address} left {len(self._sent)} heartbeats unanswered")
             return
         if now >= self._resend_at:
@@ -443,6 +447,7 @@ class WorkerSession:
         self._lease.renew(now, sent_at, self._lease_s)
         self._sent = {number: at for number, at in self._sent.items() if number > sequence}
         self._failed_rounds, self._leader_slowdown = 0, bounded(grant.slowdown)
+        self.is_slow = grant.is_slow
         self._timeouts.clear()
         self._was_granted = True
         if self.has_lease(now):

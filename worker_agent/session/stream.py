@@ -10,20 +10,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-import grpc
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
-from coordinator.common.rpc.channels import FIXED_WINDOW
-from coordinator.common.runtime.send_queue import SendQueue
+from coordinator.common.rpc.channels import FIXED_WINDOW, is_connected
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.common.tls.diagnosis import tls_problem
+from worker_agent.session.outbox import Outbox
 
 MESSAGE_BYTES_MAX = 64 << 20
 """An assignment of 65,536 shards is about 8 MiB; gRPC's default limit is 4 MiB."""
-BULK_MESSAGES = ("launch_report", "goodbye")
-"""All other messages overtake these. Goodbye is listed because it must follow the last report."""
 CHANNEL_OPTIONS = (
     *FIXED_WINDOW,
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -50,13 +47,13 @@ class MasterStream:
         self._on_opened = on_opened
         self._on_response = on_response
         self._on_ended = on_ended
-        self._outgoing: SendQueue[session_pb2.OpenRequest] = SendQueue()
+        self._outbox = Outbox()
         self._has_outgoing = asyncio.Event()
         self._task: asyncio.Task[None] | None = asyncio.create_task(self._run(), name=f"session stream to {address}")
 
     def send(self, request: session_pb2.OpenRequest) -> None:
         """Queue a message. A stalled stream cannot grow the queue for long: unanswered heartbeats close it."""
-        self._outgoing.put(request, is_bulk=request.WhichOneof("message") in BULK_MESSAGES)
+        self._outbox.put(request)
         self._has_outgoing.set()
 
     async def close(self) -> None:
@@ -80,7 +77,7 @@ class MasterStream:
 
     async def _exchange(self, channel: aio.Channel) -> tuple[str, str]:
         """Connect and exchange messages until the stream ends. Return the gRPC status name and details."""
-        if not await _connect(channel):
+        if not await is_connected(channel):
             problem = await in_thread(tls_problem, self._address, self._credentials)
             return "UNAVAILABLE", f"no connection to {self._address}{f': {problem}' if problem else ''}"
         self._on_opened()
@@ -88,7 +85,11 @@ class MasterStream:
         writer = asyncio.create_task(self._write(call))
         try:
             async for response in call:
-                self._on_response(response)
+                if response.launch_reports_read:
+                    self._outbox.on_batch_read()
+                    self._has_outgoing.set()
+                else:
+                    self._on_response(response)
             code = await call.code()
             return code.name, await call.details() or ""
         finally:
@@ -100,17 +101,6 @@ class MasterStream:
         # A write error ends the call, and the reader reports it.
         while True:
             await self._has_outgoing.wait()
-            while self._outgoing:
-                await call.write(self._outgoing.pop())
+            while (request := self._outbox.take()) is not None:
+                await call.write(request)
             self._has_outgoing.clear()
-
-
-async def _connect(channel: aio.Channel) -> bool:
-    """Return whether the first connection attempt succeeds, without waiting for gRPC's retries."""
-    state = channel.get_state(try_to_connect=True)
-    while state is not grpc.ChannelConnectivity.READY:
-        if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-            return False
-        await channel.wait_for_state_change(state)
-        state = channel.get_state(try_to_connect=True)
-    return True

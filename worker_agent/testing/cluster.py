@@ -33,7 +33,7 @@ from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.cron.codec import loop_to_proto
+from coordinator.features.cron.codec import declared_job, loop_to_proto
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.model import Schedule
 from coordinator.features.tasks import model
@@ -85,10 +85,16 @@ class MemoryCluster:
         self.holder = Holder(self.clock, Random(), FOREVER_S, FOREVER_S, self._run)
         self._start = start
         self._app = app
-        self._loops = {job.task: loop_to_proto(job) for job in config.cron.jobs if job.fan_out}
+        declared = [declared_job(each.definition) for each in app.handlers.values() if each.definition.loop]
+        self._loops = {job.task: loop_to_proto(job) for job in (*declared, *config.cron.jobs) if job.fan_out}
         keys = ClusterKeys()
         keys.grant_keys.add()
-        dispatcher = Dispatcher("tester", replace(config.tasks, lease_s=FOREVER_S), self.clock, Random())
+        pool_names = {each.definition.pool for each in app.handlers.values()}
+        pool_names |= {each.name for each in config.tasks.pools}
+        # The clock stands still, so at the usual rate the seventh background task would never start.
+        pools = tuple(replace(config.tasks.pool(name), background_per_s=1_000_000) for name in sorted(pool_names))
+        settings = replace(config.tasks, lease_s=FOREVER_S, pools=pools)
+        dispatcher = Dispatcher("tester", settings, self.clock, Random())
         context = OwnerContext(dispatcher, Grants(lambda: keys, self.clock, 0), config.state, self.shard.overlay)
         self._node = TaskNode(context, FOREVER_S)
         self.owner = Owner(context, 0, HASH_SPACE - 1, lambda: cast(Reader, self.shard))

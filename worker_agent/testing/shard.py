@@ -9,8 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from coordinator.common.model.errors import CorruptData
+from coordinator.common.model.keys import key_hash
 from worker_agent.data.state.writes import Overlay, PendingWrite, item_bytes
 from worker_agent.data.storage.interface import StateItem, UserSize
+from worker_agent.data.storage.key_index import IndexedKey, select_page
 
 
 class MemoryShard:
@@ -74,6 +76,20 @@ class MemoryShard:
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
         earlier = reversed(self._keys[user][: bisect_left(self._keys[user], before_key)])
         return self.get(user, [key for key in earlier if key.startswith(prefix)][:limit])
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        entries = [IndexedKey(key, user) for user, items in self.rows.items() for key in items]
+        return select_page(entries, prefix, limit, after=after, is_reversed=is_reversed)
+
+    def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
+        start = (key_hash(after) if after else from_hash, after)
+        places = sorted((key_hash(user), user) for user, items in self.rows.items() if items)
+        return [user for hashed, user in places if (hashed, user) > start][:limit]
+
+    def total_bytes(self) -> int:
+        return self._bytes.total()
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         return UserSize(len(self.rows[user]), self._bytes[user])

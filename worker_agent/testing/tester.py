@@ -20,6 +20,7 @@ from typing import Any, Self, cast
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.connection_pb2 import ConnectionInfo, ConnectionRow, ConnectionWrite, OAuthClient, OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRewind
 from coordinator.common.config.settings import ClusterConfig
@@ -54,6 +55,7 @@ from worker_agent.runtime.resources import SdkSettings
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.sdk.app import App
+from worker_agent.sdk.connections import Declaration
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.holder import Held
@@ -74,7 +76,7 @@ from worker_agent.webhooks.model import BODY_BYTES_MAX, Outcome, Reply, WebhookR
 class AppTester:
     """Runs an app's tasks with a cluster's own code, in memory.
 
-    Serial order, messages, signals, children, pipelines, schedules and the loops of `config` work as in a cluster.
+    Serial order, messages, signals, children, pipelines, schedules and loops work as in a cluster.
     Slots are unlimited, handlers have no time limit, and a task that fails is not tried again unless the test asks for
     that. `async with` runs the hooks, and stops the tasks that are still running at its end.
 
@@ -260,6 +262,27 @@ class AppTester:
             except TaskError:
                 outcome = Outcome(task_id, "failed")
         return await webhook.answer(request, outcome)
+
+    async def connect(
+        self, connection: Declaration, *, user: str, access_token: str = "test", account: str = ""
+    ) -> None:
+        """Give a user a grant that never expires, as if they had followed a link.
+
+        Args:
+            connection: One that the app has declared.
+            user: The user's id.
+            access_token: What `access_token` returns.
+            account: The user's address at the service.
+        """
+        cluster = self._cluster
+        home = cluster.owner.home(user)
+        stored = cluster.owner.connections.read(home, connection.name)
+        info = ConnectionInfo(name=connection.name, account=account, scopes=connection.scopes)
+        grant = OAuthGrant(info=info, client=OAuthClient(mcp_url=connection.mcp_url), access_token=access_token)
+        row = ConnectionRow(revision=f"{stored.revision}+", grant=grant)
+        write = ConnectionWrite(name=connection.name, expected_revision=stored.revision, row=row)
+        cluster.driver.apply(cluster.owner.connections.write, home, write)
+        await cluster.settle()
 
     def now(self) -> datetime:
         """Return the virtual time, which `ctx.now` also shows. It starts at the real time."""

@@ -13,6 +13,7 @@ from typing import Any
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
 from coordinator.common.model.extras import requires_extra
+from coordinator.common.runtime.shielding import shield
 from worker_agent.webhooks.model import Verifier, WebhookRequest
 
 CERTIFICATES_URL = "https://www.googleapis.com/oauth2/v1/certs"
@@ -111,7 +112,7 @@ class GooglePubSub(Verifier):
             self._tried_at_s, self._fetch = now_s, asyncio.create_task(self._refresh())
         # Other requests with unknown keys do not wait, because they would hold up the genuine ones.
         if self._fetch and not is_known and (starts_fetch or not self._certificates):
-            await asyncio.shield(self._fetch)
+            await shield(self._fetch)
         if not self._certificates:
             raise Unreachable(f"cannot fetch Google's keys from {self._certificates_url}; check the network")
         if key_id not in self._certificates:

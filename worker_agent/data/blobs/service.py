@@ -40,9 +40,11 @@ CALLS_MAX = 256
 CALL_COST_BYTES = PART_BYTES // 4
 """What a call with little or no data counts against the rate."""
 LINK_COST_BYTES = 1 << 10
-BUSY_WRITE_SHARE, BUSY_READ_SHARE = 1 / 4, 1 / 2
-"""The share of the transfer rate that blobs get while the worker serves other writes. Writes get less, because they
-also occupy the replicas."""
+CATCH_UP_S = 0.005
+"""How much of a late start the next call may make up for."""
+BUSY_WRITE_SHARE = 1 / 4
+"""The share of the transfer rate that uploads get while the worker serves other writes, which wait behind them at the
+disks of all replicas. A download occupies no replica, and no write waits for it."""
 
 
 class Caller(Protocol):
@@ -63,7 +65,7 @@ Identify = Callable[[Identity | None, TaskCredential, str, WorkerConstraints | N
 class _Lane:
     """Limits the calls of one direction, and spaces them evenly. Owners take turns."""
 
-    def __init__(self, rows: BlobRows, busy_share: float) -> None:
+    def __init__(self, rows: BlobRows, busy_share: float = 1) -> None:
         self._rows = rows
         self._busy_share = busy_share
         self._fair_lock = FairLock()
@@ -82,7 +84,9 @@ class _Lane:
             async with self._fair_lock.hold(owner):
                 await asyncio.sleep(self._next_s - loop.time())
                 bytes_per_s = self._rows.settings.bytes_per_s * (self._busy_share if self._rows.is_worker_busy else 1)
-                self._next_s = loop.time() + max(size_bytes, CALL_COST_BYTES) / bytes_per_s
+                # A timer that fires late on a busy event loop must not lower the rate further.
+                started_s = max(self._next_s, loop.time() - CATCH_UP_S)
+                self._next_s = started_s + max(size_bytes, CALL_COST_BYTES) / bytes_per_s
             return await work()
         finally:
             self._calls -= Counter([owner])
@@ -95,7 +99,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self._check_access = check_access
         self._rows = rows
         self._identify = identify
-        self._writes, self._reads = _Lane(rows, BUSY_WRITE_SHARE), _Lane(rows, BUSY_READ_SHARE)
+        self._writes = _Lane(rows, BUSY_WRITE_SHARE)
+        self._reads = _Lane(rows)
 
     async def OpenBlob(self, request: blob_pb2.OpenBlobRequest, context: Context) -> blob_pb2.OpenBlobResponse:
         caller = await self._authorize(request, context, is_write=True)

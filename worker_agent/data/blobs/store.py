@@ -88,6 +88,12 @@ class BlobRows:
         """Whether the worker has just served other writes."""
         return asyncio.get_running_loop().time() - self._core.ordinary_write_at_s < BUSY_S
 
+    def take_written_users(self) -> set[str]:
+        """Return the users of whom any row has changed since the last call."""
+        users = self._core.written_users
+        self._core.written_users = set()
+        return users
+
     # Uploads and downloads
 
     async def open(

@@ -132,6 +132,8 @@ class BackupRole:
                 self._on_handoff(now, message.handoff)
             case _:
                 pass
+        if self._disk.pending(BeginCopy) and self._disk.position.last:
+            self._report_clearing()
 
     def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
         """Grant an idle primary's lease. Returns False if this replica needs a full heartbeat instead."""
@@ -316,6 +318,14 @@ class BackupRole:
             return True
         # A copy that starts before the applied position would undo committed records.
         return proto.start_sequence >= self._disk.applying or not self._disk.position.is_complete
+
+    def _report_clearing(self) -> None:
+        """Tell the primary why its first chunk has no ack. An old copy of gigabytes takes minutes to set aside."""
+        core = self._core
+        if core.is_epoch_durable:
+            message = core.message(core.epoch_seen)
+            message.copy_acknowledge.is_clearing = True
+            core.send(self._primary_id, message, is_response=True)
 
     def _acknowledge_chunk(self, cursor: bytes) -> None:
         core = self._core

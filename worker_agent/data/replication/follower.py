@@ -11,7 +11,8 @@ is sent from the log as acks arrive.
 
 A required follower blocks writes, so it must respond within `lag_timeout_s`. One that keeps reporting that its store is
 opening gets longer, because removing it would cost a full copy. A joining follower blocks nothing and must make
-progress every `stall_s`, not counting time spent waiting for the primary's throttle or disk.
+progress every `stall_s`, not counting time spent waiting for the primary's throttle or disk, or clearing its own
+earlier copy. If that never ends, the leader gives up (coordinator/core/control/shards/moves.py).
 """
 
 from __future__ import annotations

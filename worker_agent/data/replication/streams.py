@@ -236,10 +236,14 @@ class Streams:
     def _on_copy_acknowledge(
         self, now: Monotonic, follower: Follower, acknowledge: replication_pb2.CopyAcknowledge
     ) -> None:
+        # On a slow link, the ack may come after the chunk has timed out. The copy then resumes behind that chunk.
+        follower.progress_at = now
         copy = follower.copy
         if copy is None:
             return
-        copy.progress_at = follower.progress_at = now
+        copy.progress_at = now
+        if acknowledge.is_clearing:
+            return
         follower.wants_copy = False
         while acknowledge.cursor in copy.unacknowledged and copy.unacknowledged.popleft() != acknowledge.cursor:
             pass

@@ -147,6 +147,10 @@ class Replication(ReplicationServiceServicer):
         """Return the peers with a connected outgoing stream."""
         return tuple(node_id for node_id, outgoing in self._outgoing.items() if outgoing.call)
 
+    def open_addresses(self) -> list[str]:
+        """Return the gRPC addresses of `open_peers`."""
+        return [outgoing.address for outgoing in self._outgoing.values() if outgoing.call]
+
     def send(self, node_id: str, message: ShardMessage, *, is_response: bool) -> None:
         """Send a request on the outgoing stream or a response on the incoming one. Drops it if disconnected."""
         if is_response:

@@ -32,6 +32,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import Clock, Monotonic
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.data.replication.idle import IdleShards
 from worker_agent.data.replication.interface import (
@@ -369,7 +370,7 @@ class Shards:
         """Wait for the next change of any shard."""
         if self._change is None:
             self._change = asyncio.get_running_loop().create_future()
-        return asyncio.shield(self._change)
+        return shield(self._change)
 
     def _on_changed(self) -> None:
         change, self._change = self._change, None

@@ -18,6 +18,7 @@ from coordinator.api.v1 import replication_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.codec import fork_to_proto
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
+from coordinator.common.runtime.shielding import shield
 from worker_agent.data.replication import interface
 from worker_agent.data.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView
 from worker_agent.data.replication.replica import Replica
@@ -163,7 +164,7 @@ class LocalShard:
             self._closing = asyncio.create_task(queue.close(checkpoints=checkpoints))
         if self._closing is not None:
             # An interrupted close would leave the store dependent on the commit log.
-            await asyncio.shield(self._closing)
+            await shield(self._closing)
 
     # Events
 

@@ -103,11 +103,19 @@ class DiskUpkeep:
     async def find_remains(self, user: str, generation: int) -> list[str]:
         """Describe the files that may still hold what a user stored before an erasure."""
         found = await self.purge_copies(user, generation)
-        if isinstance(shard := self._shards.locate(key_hash(user)), LocalShard):
-            is_purged, problem = None, self._purges.get(shard, (0.0, ""))[1]
-            if queue := shard.active_queue():
-                is_purged = await queue.call(partial(ShardStore.is_purged, user=user, generation=generation))
-            if not is_purged:
+        own_shard = self._shards.locate(key_hash(user))
+        for shard in list(self._shards.shards):
+            queue = shard.active_queue()
+            if shard is own_shard:
+                is_purged = partial(ShardStore.is_purged, user=user, generation=generation)
+                has_remains = not queue or not await queue.call(is_purged)
+            elif queue:
+                # It may have routed the user's messages. `needs_purge` would miss a request that is still buffered.
+                has_remains = bool(await queue.call(ShardStore.may_hold_any_user))
+            else:
+                has_remains = False
+            if has_remains:
+                _, problem = self._purges.get(shard, (0.0, ""))
                 found.append(f"shard {shard.shard_id} ({problem or 'it is rewritten within ten minutes'})")
         # Last, because the stores may have been writing the user's records to it until now.
         if not found and not await self._shards.commits.replace_log():

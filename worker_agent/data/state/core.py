@@ -38,6 +38,7 @@ from coordinator.common.model.errors import (
     TooFewReplicas,
 )
 from coordinator.common.model.keys import BLOB_PREFIX, GENERATION_KEY
+from coordinator.common.runtime.shielding import shield
 from worker_agent.data.state import bulk, space
 from worker_agent.data.state import writes as user_state
 from worker_agent.data.state.admission import Admission
@@ -84,6 +85,8 @@ class StateCore:
         self.upkeep_due = asyncio.Event()
         self.marked_users: set[str] = set()
         """The users who may be near a limit or have log rows to sweep. `Upkeep` takes them from here."""
+        self.written_users: set[str] = set()
+        """The users whose rows have changed. The blob collector takes them from here."""
         self.refusals = Refusals()
         self.disk_levels: Mapping[str, int] = {}
         """The workers whose disks are nearly full."""
@@ -141,16 +144,6 @@ class StateCore:
             return response
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
-
-    async def users(self, shard_id: int, lo: int, after: str, limit: int, scope: Routing) -> list[str]:
-        """Return a consistent page of the users that follow `after` in a locally served shard."""
-
-        async def run_locally(shard: HostedShard) -> list[str]:
-            if shard.shard_id != shard_id:
-                raise NotPrimary(f"shard {shard_id} was split or merged into shard {shard.shard_id}")
-            return await self._linearizable_read(shard, lambda reader: reader.users(after, limit), scope)
-
-        return await self._router.route(lo, scope, run_locally, None)
 
     # Whole shards; `scope.is_forwarded` must be set, because these requests cannot be forwarded
 
@@ -272,7 +265,7 @@ class StateCore:
     ) -> state_pb2.WriteResponse:
         """Await a write from `try_write`, and retry it through `write` if the shard stopped serving."""
         try:
-            return state_pb2.WriteResponse(version=await self._wait_applied(asyncio.shield(submitted), scope))
+            return state_pb2.WriteResponse(version=await self._wait_applied(shield(submitted), scope))
         except Reroute as reroute:
             first = reroute.cause
         if isinstance(first, IndefiniteError) and not scope.is_idempotent:
@@ -346,7 +339,7 @@ class StateCore:
             if self._is_below_min_in_sync(shard):
                 await self._wait_applied(self._wait_for_min_in_sync(shard, outcome.version), scope)
             return outcome
-        version = await self._wait_applied(asyncio.shield(outcome), scope)
+        version = await self._wait_applied(shield(outcome), scope)
         return state_pb2.WriteResponse(version=version, is_repeated=is_repeated)
 
     async def _submit_queued(
@@ -412,7 +405,7 @@ class StateCore:
                 if GENERATION_KEY in verdict.rows:
                     self.on_erasure(request.user, verdict.rows[GENERATION_KEY] or b"")
                 self.overlay.add(write)
-                submitted = self._submit(shard, verdict.payload, [write])
+                submitted = self._submit(shard, write.user, verdict.payload, [write])
                 submitted.add_done_callback(lambda _: self.on_write(write.user, write.keys))
                 return self._acknowledged(shard, submitted)
 
@@ -424,7 +417,7 @@ class StateCore:
         Raises CoordinatorError if the shard's last copy is corrupt where the rows belong.
         """
         self._check_last_copy(shard, user, rows)
-        return self._acknowledged(shard, self._submit(shard, user_state.encode_record(user, rows), writes))
+        return self._acknowledged(shard, self._submit(shard, user, user_state.encode_record(user, rows), writes))
 
     def pending_writes(self, user: str) -> list[Submitted]:
         """Return the futures of the user's writes that are submitted and not yet applied."""
@@ -492,7 +485,7 @@ class StateCore:
             await self._host.changed()
         return version
 
-    def _submit(self, shard: HostedShard, payload: bytes, writes: Sequence[PendingWrite]) -> Submitted:
+    def _submit(self, shard: HostedShard, user: str, payload: bytes, writes: Sequence[PendingWrite]) -> Submitted:
         loop = asyncio.get_running_loop()
         shard_id, size_bytes = shard.shard_id, len(payload)
         self.admission.begin_write(shard_id, size_bytes)
@@ -505,6 +498,7 @@ class StateCore:
         def on_done(future: Submitted) -> None:
             self.admission.end_write(shard_id, size_bytes)
             self.write_times.end(loop.time(), number)
+            self.written_users.add(user)
             for write in writes:
                 self.overlay.drop(write)
                 del self._submitted[write]

@@ -25,6 +25,7 @@ from coordinator.common.model.errors import (
     Overloaded,
     TimedOut,
 )
+from coordinator.common.model.keys import GENERATION_KEY, IMPORT_KEY, PURGE_KEY, SYSTEM_PREFIX, SYSTEM_USER
 from coordinator.common.rpc.state.types import Response, response_of
 from coordinator.common.rpc.workers import SHARD_METADATA, WorkerLinks
 from coordinator.common.runtime.grpc.handlers import generic_handlers_only
@@ -124,12 +125,12 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 
     async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
         """Apply one user's mutations atomically."""
-        request.include_hidden = request.include_hidden and _may_reach_hidden(context)
+        request.include_hidden = request.include_hidden and (_may_reach_hidden(context) or _is_for_erasure(request))
         return await self.core.write(request, await self._admit(request, context))
 
     async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
         """Read keys of one user."""
-        request.include_hidden = request.include_hidden and _may_reach_hidden(context)
+        request.include_hidden = request.include_hidden and (_may_reach_hidden(context) or _is_for_erasure(request))
         return await self.core.read(request, await self._admit(request, context))
 
     async def Scan(self, request: state_pb2.ScanRequest, context: Context) -> state_pb2.ScanResponse:
@@ -275,10 +276,32 @@ def _may_reach_hidden(context: Context) -> bool:
     return caller is None or caller.role in (Role.WORKER, Role.INSTANCE, Role.OPERATOR)
 
 
+def _is_for_erasure(request: state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest) -> bool:
+    """Return whether a request only uses the hidden keys that a service needs to export or erase a user."""
+    if request.user.startswith(SYSTEM_PREFIX):
+        return False
+    if isinstance(request, state_pb2.ReadRequest):
+        return set(request.keys) <= {GENERATION_KEY, IMPORT_KEY}
+    if isinstance(request, state_pb2.WriteRequest):
+        return _is_directory_purge(request)
+    return False
+
+
+def _is_directory_purge(request: state_pb2.WriteRequest) -> bool:
+    """Return whether a write only deletes a directory entry and asks for a purge. A hidden write has wider limits."""
+    if not SYSTEM_USER.fullmatch(request.user) or len(request.mutations) != 2:
+        return False
+    deletion, purge = request.mutations
+    is_deletion = deletion.delete and not deletion.key.startswith(SYSTEM_PREFIX)
+    return is_deletion and purge == state_pb2.Mutation(key=PURGE_KEY, put=b"")
+
+
 def _exclude_hidden(operations: Iterable[state_pb2.Operation]) -> None:
     for operation in operations:
-        if (kind := operation.WhichOneof("operation")) in ("write", "read", "scan"):
-            getattr(operation, kind).include_hidden = False
+        kind = operation.WhichOneof("operation")
+        if kind in ("write", "read", "scan"):
+            request = getattr(operation, kind)
+            request.include_hidden = request.include_hidden and _is_for_erasure(request)
 
 
 async def _without_hidden(

@@ -1,7 +1,7 @@
 """Delete the trimmed rows of logs in the background, and find the users who are near a limit.
 
-A shard's users are examined once when this worker becomes its primary. After that, only those whom a write has marked
-are, so an idle shard costs nothing.
+A shard's users are looked at once, slowly, when this worker becomes its primary. After that, only those whom a write
+has marked are, so an idle shard costs nothing.
 """
 
 from __future__ import annotations
@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 
 from coordinator.api.v1.session_pb2 import ShardStatsReport
+from coordinator.api.v1.state_log_pb2 import LogTotals
 from coordinator.api.v1.state_pb2 import WriteRequest
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model import key_hash
@@ -23,9 +25,10 @@ from worker_agent.data.state.limits import NEAR_SHARE, state_size, used_share
 from worker_agent.data.state.logs import read_totals
 from worker_agent.data.state.operations import request_deadline_s
 from worker_agent.data.state.routing import Routing
+from worker_agent.data.state.walks import WalkThrottle, walk_users
+from worker_agent.data.storage.interface import UserSize
 
 INTERVAL_S = 1.0
-PAGE_USERS = 50
 SWEEPS_PER_PASS = 20
 """For one user: up to 5 MiB or 2,560 rows a second. More would lengthen the flushes that the shard's writes await."""
 
@@ -68,10 +71,11 @@ class Upkeep:
         """Examine new shards and marked users. What fails is left for the next pass."""
         shards = self._primaries()
         self._near = {term: users for term, users in self._near.items() if term in shards}
+        throttle = WalkThrottle()
         for term, shard in shards.items():
             if term not in self._near:
                 with suppress(CoordinatorError):
-                    await self._mark_users(shard)
+                    await self._mark_users(shard, throttle)
                     self._near[term] = {}
         marked, self._core.marked_users = self._core.marked_users, set()
         for user in marked:
@@ -82,7 +86,7 @@ class Upkeep:
                         await self._examine(shard, user, self._near[term])
                     except CoordinatorError:
                         self._core.marked_users.add(user)
-            await asyncio.sleep(0)
+            await throttle.step()
 
     @property
     def users_near_limit(self) -> int:
@@ -98,15 +102,15 @@ class Upkeep:
                 stats.fullest_user_percent = int(100 * users[stats.fullest_user])
         return report
 
-    async def _mark_users(self, shard: HostedShard) -> None:
-        after = ""
-        while users := serving_reader(shard).users(after, PAGE_USERS):
-            reader, after = serving_reader(shard), users[-1]
-            for user in users:
-                totals = read_totals(reader, user)
-                if totals is not None or used_share(reader.size(user), self._settings) >= NEAR_SHARE:
-                    self._core.marked_users.add(user)
-            await asyncio.sleep(0)
+    async def _mark_users(self, shard: HostedShard, throttle: WalkThrottle) -> None:
+        for user in walk_users(partial(serving_reader, shard)):
+            reader = serving_reader(shard)
+            totals = read_totals(reader, user) or LogTotals()
+            stored = reader.size(user, is_exact=False)
+            size_max = UserSize(stored.keys, stored.bytes + totals.live_bytes)
+            if totals.trash_ranges or used_share(size_max, self._settings) >= NEAR_SHARE:
+                self._core.marked_users.add(user)
+            await throttle.step()
 
     async def _examine(self, shard: HostedShard, user: str, near: dict[str, float]) -> None:
         near.pop(user, None)

@@ -14,19 +14,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from msgspec import structs
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import key_hash
-from worker_agent.data.storage.database import BULK_RECORD_BYTES
 from worker_agent.data.storage.interface import LogRecord, StateItem, StorePosition, UserSize
+from worker_agent.data.storage.key_index import IndexedKey, select_page
 from worker_agent.data.storage.reader import StoreReader
 from worker_agent.data.storage.store import ShardStore
 
 BATCH_RECORDS_MAX = 256
-BATCH_BYTES_MAX = 256 << 10
-"""Larger appends bypass the buffer. They would stall the event loop, and are worth a transaction."""
+BATCH_BYTES_MAX = 288 << 10
+"""Larger appends bypass the buffer. They would stall the event loop, and are worth a transaction. One part of a blob
+fits even if it does not compress, so that the parts of an upload share their flushes."""
 BUFFER_RECORDS_MAX = 1_024
 BUFFER_BYTES_MAX = 1 << 20
 """A buffer is flushed at either limit, because the shard's writes wait for the whole flush."""
@@ -68,8 +70,6 @@ class WriteBuffer:
         """Whether there is anything to flush."""
         self.keeps_log = True
         """Whether any replica may have to catch up from the log. See `ShardStore.write_back`."""
-        self.bulk_sequence = 0
-        """The first large record, which should be flushed once it is applied, without waiting for more; or 0."""
         self._records: list[LogRecord] = []
         """The end of the log, including every record that the store lacks."""
         self._record_bytes = 0
@@ -137,8 +137,6 @@ class WriteBuffer:
         self._records += records
         for record in records:
             self._record_bytes += len(record.payload)
-            if len(record.payload) >= BULK_RECORD_BYTES:
-                self.bulk_sequence = self.bulk_sequence or record.sequence
         old, last = self.position, records[-1]
         self.position = StorePosition(
             old.epoch_seen, old.first, last.sequence, last.epoch, old.applied, old.applied_epoch, is_complete=True
@@ -175,8 +173,6 @@ class WriteBuffer:
     def clear(self) -> None:
         """Forget what was flushed."""
         self._users.clear()
-        if self.bulk_sequence <= self.position.applied:
-            self.bulk_sequence = 0
         self.is_dirty, self._record_bytes = False, 0
         self.refresh(self.store)
 
@@ -251,10 +247,28 @@ class BufferedReader:
 
     def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
         start = (key_hash(after) if after else from_hash, after)
-        emptied = {name for name, user in self._users.items() if not user.keys and not self.size(name).keys}
-        names = {*self._stored.users(after, limit + len(emptied), from_hash), *self._users} - emptied
+        # A user whose buffered rows are all deletions may have none left. That is costly to find out.
+        doubtful = {name for name, user in self._users.items() if not user.keys}
+        names = {*self._stored.users(after, limit + len(doubtful), from_hash), *self._users}
         ordered = sorted((key_hash(name), name) for name in names)
-        return [name for hashed, name in ordered if (hashed, name) > start][:limit]
+        following = (name for hashed, name in ordered if (hashed, name) > start)
+        return list(islice((name for name in following if name not in doubtful or self.size(name).keys), limit))
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        written = {
+            IndexedKey(key, name): value
+            for name, user in self._users.items()
+            for key, (_, value) in user.rows.items()
+            if key.startswith(prefix)
+        }
+        deleted = {entry for entry, value in written.items() if value is None}
+        stored = self._stored.scan_index(prefix, limit + len(deleted), after=after, is_reversed=is_reversed)
+        return select_page({*stored, *written} - deleted, prefix, limit, after=after, is_reversed=is_reversed)
+
+    def total_bytes(self) -> int:
+        return self._stored.total_bytes() + sum(user.size_bytes for user in self._users.values())
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         if (buffered := self._users.get(user)) is None:

@@ -45,6 +45,7 @@ from coordinator.common.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.data.storage.codec import size_proof, to_stored, user_hash
 from worker_agent.data.storage.files import corruption_error, sidecar_path
 from worker_agent.data.storage.interface import LogRecord, StoreFull
+from worker_agent.data.storage.key_index import INDEX_SCHEMA
 from worker_agent.data.storage.space import require_space
 
 FORMAT_VERSION = 1
@@ -57,9 +58,8 @@ releases the GIL, which costs more than a row.
 """
 
 BULK_RECORD_BYTES = 128 << 10
-"""Batching saves nothing for a record of this size, and the shard's small writes wait for the batch."""
 BULK_WEIGHT = 4
-"""The pages of such records count this many times towards a checkpoint, which keeps it short."""
+"""The pages of records of that size count this many times towards a checkpoint, which keeps it short."""
 
 SHRINK_PAGES = 1_024
 """Pages that one step returns to the file system. The shard's writes wait for it."""
@@ -262,9 +262,13 @@ def connect_reader(path: Path) -> sqlite3.Connection:
         f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
     )
     # Every commit empties a reader's cache, so it only has to hold the upper levels of the trees.
-    connection.executescript(
-        "PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA cache_size=-256"
-    )
+    try:
+        connection.executescript(
+            "PRAGMA query_only=ON; PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA cache_size=-256"
+        )
+    except BaseException:
+        connection.close()
+        raise
     return connection
 
 
@@ -299,7 +303,7 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
     )
     try:
         connection.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; PRAGMA auto_vacuum=INCREMENTAL")
-        connection.executescript(f"BEGIN; {SCHEMA} {UNPURGED_SCHEMA} COMMIT")
+        connection.executescript(f"BEGIN; {SCHEMA} {UNPURGED_SCHEMA} {INDEX_SCHEMA} COMMIT")
         renew_log_token(connection)
         write_meta(connection, meta)
     except BaseException:

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError
+from worker_agent.data.storage.key_index import IndexedKey
 
 
 class LogRecord(Struct, frozen=True):
@@ -124,6 +125,19 @@ class Reader(Protocol):
 
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
         """Return up to `limit` items with the given prefix that precede `before_key`, the last one first."""
+        ...
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        """Return up to `limit` keys of any users with the given prefix, ordered by key and user (key_index.py).
+
+        They follow `after`, or precede it if `is_reversed`. Raises ValueError if the prefix is not indexed.
+        """
+        ...
+
+    def total_bytes(self) -> int:
+        """Return an upper bound for the size of all users' keys and values."""
         ...
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:

@@ -49,8 +49,11 @@ def swap(store: ShardStore, sequence: int, without_readers: Callable[[Callable[[
     with closing(ShardStore(sidecar_path(store.path, "new"), store.settings)) as copy:
         store.catch_up(copy)
     _sync(sidecar_path(store.path, "wal"))
-    with suppress(OSError):  # Freeing a large file takes long, and must not be part of the rename.
-        os.link(store.path, sidecar_path(store.path, "purged"))
+    # Freeing a large file takes long, so a second name keeps that out of the rename. Windows could not delete that
+    # name while the store is open, and one postponed swap would make every later purge fail.
+    if os.name == "posix":
+        with suppress(OSError):
+            os.link(store.path, sidecar_path(store.path, "purged"))
     without_readers(partial(store.replace_with, copy))
     store.finish_purge(sequence)
 

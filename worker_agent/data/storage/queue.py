@@ -29,6 +29,7 @@ from typing import Any, TypeVar, assert_never, cast
 from msgspec import structs
 
 from coordinator.common.model.errors import CoordinatorError, CorruptData
+from coordinator.common.runtime.shielding import shield
 from worker_agent.data.storage import operations
 from worker_agent.data.storage.buffer import WriteBuffer, is_small_batch
 from worker_agent.data.storage.commit_log import RedoEntry
@@ -147,7 +148,7 @@ class StoreQueue:
         reading = self._loop.run_in_executor(pool or self._commits.pools.copies, function, self.store)
         self._long_reads.add(reading)
         reading.add_done_callback(self._long_reads.discard)
-        result = await asyncio.shield(reading)
+        result = await shield(reading)
         return None if self._is_closed else result
 
     async def purge(self) -> None:
@@ -262,8 +263,6 @@ class StoreQueue:
             self._commits.pin(self)
         if (digest := self.store.digest()).sequence < operation.up_to and operation.needs_digest:
             return False  # It comes back here after the flush.
-        if 0 < buffer.bulk_sequence <= operation.up_to:
-            self.request_flush()
         self._on_event(StoreDone(operation, buffer.position, digest))
         return True
 

@@ -15,6 +15,7 @@ from worker_agent.data.storage.codec import from_stored, request_digest, row_dig
 from worker_agent.data.storage.database import connect_reader, execute_batched, read_meta, translate_errors
 from worker_agent.data.storage.files import corruption_error
 from worker_agent.data.storage.interface import StateItem, UserSize
+from worker_agent.data.storage.key_index import FROM_INDEX, IndexedKey, check_indexed
 
 _GET = "SELECT version, value, digest FROM entries WHERE hash = ? AND user = ? AND key = ?"
 _PROBE = "SELECT version, length(value) FROM entries WHERE hash = ? AND user = ? AND key = ?"
@@ -33,6 +34,10 @@ _DESCRIBE_ROWS = (
     " SELECT number, length(value), keys, bytes, users.digest, proof FROM wanted"
     " LEFT JOIN users ON users.hash = wanted.hash AND users.user = wanted.user"
     " LEFT JOIN entries ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key"
+)
+_SCAN_INDEX = f"SELECT key, user {FROM_INDEX} AND (key, user) > (?, ?) AND key < ? ORDER BY key, user LIMIT ?"
+_SCAN_INDEX_BACK = (
+    f"SELECT key, user {FROM_INDEX} AND (key, user) < (?, ?) AND key >= ? ORDER BY key DESC, user DESC LIMIT ?"
 )
 _REQUEST = "SELECT version, time_ms, digest FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 
@@ -145,6 +150,29 @@ class StoreReader:
                         self._check(name, key, version, value, digest)
                         items.append(StateItem(key.decode(), value, version))
         return items
+
+    def scan_index(
+        self, prefix: str, limit: int, *, after: IndexedKey | None = None, is_reversed: bool = False
+    ) -> list[IndexedKey]:
+        """See `Reader.scan_index`."""
+        check_indexed(prefix)
+        start = prefix.encode()
+        end = start + b"\xff"
+        cursor = (after.key.encode(), after.user.encode()) if after else None
+        if is_reversed:
+            query = _SCAN_INDEX_BACK
+            bounds = (*min(cursor or (end, b""), (end, b"")), start)
+        else:
+            query = _SCAN_INDEX
+            bounds = (*max(cursor or (start, b""), (start, b"")), end)
+        with translate_errors(self._path):
+            rows = self._connection.execute(query, (*bounds, limit)).fetchall()
+            return [IndexedKey(str(key, "utf-8"), str(user, "utf-8")) for key, user in rows]
+
+    def total_bytes(self) -> int:
+        """Return the size of all users' keys and values."""
+        with translate_errors(self._path):
+            return read_meta(self._connection, self._path).bytes
 
     def describe_rows(
         self, wanted: Sequence[tuple[str, str]]

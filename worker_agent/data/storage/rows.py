@@ -14,7 +14,7 @@ from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model.keys import GENERATION_KEY
+from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY
 from coordinator.common.model.shard import SPLIT_BYTES
 from worker_agent.data.storage.codec import (
     add_digests,
@@ -32,6 +32,7 @@ TOMBSTONES_DROPPED_MAX = 1_000
 """Tombstones purged per call, so that the cleanup after a move does not stall writes."""
 
 _GENERATION_KEY = GENERATION_KEY.encode()
+_PURGE_KEY = PURGE_KEY.encode()
 
 Change = tuple[int, bytes, bytes, int, bytes | None]
 """Stored hash, user, key, version, value; a tombstone has no value."""
@@ -190,6 +191,8 @@ class Tables:
                 latest[user, key] = (stored_hash, user, key, sequence, value)
                 if key == _GENERATION_KEY and not UserGeneration.FromString(value or b"").is_erasing:
                     self.note_erasure(user, sequence)
+                elif key == _PURGE_KEY:
+                    self.note_erasure(b"", sequence)
         existing: dict[tuple[bytes, bytes], ExistingRow] = {}
         for user, key, *found in execute_batched(
             self._connection, _EXISTING_ROWS, [change[:3] for change in latest.values()]

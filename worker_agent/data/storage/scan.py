@@ -23,6 +23,7 @@ from worker_agent.data.storage.codec import (
 )
 from worker_agent.data.storage.database import read_meta
 from worker_agent.data.storage.files import corruption_error
+from worker_agent.data.storage.key_index import FROM_INDEX, INDEXED_PREFIXES
 from worker_agent.data.storage.log import log_records
 from worker_agent.data.storage.rows import UserTotals, sum_users
 
@@ -41,14 +42,16 @@ _ENTRIES_OF_USERS = (
     "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user) > (?, ?) ORDER BY hash, user, key"
 )
 _USERS = "SELECT hash, user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user"
+_INDEX_ENTRY = f"SELECT 1 {FROM_INDEX} AND key = ? AND user = ?"
+_INDEXED_PREFIXES = tuple(prefix.encode() for prefix in INDEXED_PREFIXES)
 
 
 def scrub(connection: sqlite3.Connection, path: Path, cursor: bytes) -> tuple[bytes, int]:
     """Verify the batch after `cursor` in one read transaction. Returns `(next cursor, bytes verified)`.
 
-    A pass checks the shard totals, the entries against their users' totals, the requests, and then the log. It ends
-    with an empty cursor. `connection` must be new, or its page cache could hide corruption. Raises CorruptData, or
-    ValueError for a malformed cursor.
+    A pass checks the shard totals, the entries against their users' totals and the key index, the requests, and then
+    the log. It ends with an empty cursor. `connection` must be new, or its page cache could hide corruption. Raises
+    CorruptData, or ValueError for a malformed cursor.
     """
     table, stored_hash, user, key = read_cursor(cursor)
     connection.execute("BEGIN")
@@ -94,6 +97,8 @@ def _scrub_users(connection: sqlite3.Connection, path: Path, after_hash: int, af
         size = totals.setdefault((stored_hash, user), UserTotals())
         if value is not None:
             size.change(1, len(key) + len(value), from_stored(digest))
+            if key.startswith(_INDEXED_PREFIXES) and not connection.execute(_INDEX_ENTRY, (key, user)).fetchone():
+                raise corruption_error(path, f"key {key!r} of user {user!r} is missing from the key index")
     for stored_hash, user, keys, size_bytes, digest, checksum in connection.execute(_USERS, (after_hash, after_user)):
         if not is_end and (stored_hash, user) > last_key[:2]:
             break

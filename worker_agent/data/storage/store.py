@@ -32,7 +32,7 @@ from pathlib import Path
 from coordinator.api.v1 import replication_pb2
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.model.keys import GENERATION_KEY
+from coordinator.common.model.keys import GENERATION_KEY, PURGE_KEY
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file
 from worker_agent.data.storage.chunks import open_chunk, read_chunk
 from worker_agent.data.storage.codec import CURSOR_END, from_stored
@@ -57,6 +57,7 @@ from worker_agent.data.storage.database import (
 )
 from worker_agent.data.storage.files import Mark, MarkFile, corruption_error, publish, remove_files, sidecar_path
 from worker_agent.data.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
+from worker_agent.data.storage.key_index import INDEX_SCHEMA
 from worker_agent.data.storage.log import add_records, delete_after, delete_through, log_bounds, log_records, trim
 from worker_agent.data.storage.reader import StoreReader
 from worker_agent.data.storage.rows import TOMBSTONES_DROPPED_MAX, Tables, find_median
@@ -178,6 +179,7 @@ class ShardStore:
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
         self._median: tuple[int, str] | None = None
         connection.execute(UNPURGED_SCHEMA)
+        connection.execute(INDEX_SCHEMA)
         self.needs_purge = connection.execute("SELECT 1 FROM unpurged").fetchone() is not None
         """Whether the files may hold bytes of erased users."""
         self.free_bytes = count_free_bytes(connection)
@@ -579,6 +581,17 @@ class ShardStore:
             query = "SELECT 1 FROM unpurged WHERE user IN (?, x'')"
             is_noted = self._writer.connection.execute(query, (user.encode(),)).fetchone()
         return not is_noted and self.has_erased(user, generation)
+
+    def may_hold_any_user(self) -> bool:
+        """Return whether a purge is due that was not noted for one user, or will be once the log is applied."""
+        with translate_errors(self.path):
+            connection = self._writer.connection
+            is_noted = connection.execute("SELECT 1 FROM unpurged WHERE user = x''").fetchone() is not None
+            # A write is acknowledged before the backups learn that it is committed.
+            unapplied = list(log_records(connection, self.path, self._meta.applied + 1))
+        self.release_memory()
+        changes = (replication_pb2.Effects.FromString(record.payload) for record in unapplied)
+        return is_noted or any(effect.key == PURGE_KEY for change in changes for effect in change.effects)
 
     def erase(self, user: str, generation: int) -> None:
         """Erase a user from a copy that will never follow a primary again. Purge it afterwards."""

@@ -22,6 +22,7 @@ from worker_agent.data.state.writes import check_user
 from worker_agent.data.storage.interface import Reader
 from worker_agent.data.users.rows import erase_step
 from worker_agent.runtime.cache.private import erase_entries
+from worker_agent.runtime.connections.http import revoke
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.tasks.owner.host import Owners
 
@@ -68,10 +69,25 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         await driver.ask(home, lambda: owner.suspension.set_suspended(home, is_suspended), is_change=True)
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
-        _check(user := request.user, request.above)
-        await self._owners.at(key_hash(user))
+        _check(request.user, request.above)
+        await self._owners.at(key_hash(request.user))
+        end_s = asyncio.get_running_loop().time() + WORK_S  # A slow service must not make the call time out.
+        problems = {} if request.keeps_secrets else await self._revoke_grants(request.user)
+        response = await self._erase(request, end_s)
+        response.revocation_problems.update(problems)
+        return response
+
+    async def _revoke_grants(self, user: str) -> dict[str, str]:
+        """Revoke a user's connections at their services, and return the problems by their names."""
+        owner = await self._owners.at(key_hash(user))
+        home = self._owners.driver.apply(owner.home, user)
+        grants = self._owners.driver.apply(owner.connections.grants, home)
+        problems = await asyncio.gather(*map(revoke, grants))
+        return {grant.info.name: problem for grant, problem in zip(grants, problems, strict=True) if problem}
+
+    async def _erase(self, request: user_pb2.EraseUserRequest, end_s: float) -> user_pb2.EraseUserResponse:
+        user = request.user
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + WORK_S
         step = partial(erase_step, self._core.send, user, request.above, keeps_secrets=request.keeps_secrets)
         while not (generation := await step(self._blobs.clock.wall_ms())):
             if loop.time() >= end_s:

@@ -1,34 +1,90 @@
-"""What each loop has to do for a user, and how the assistant speaks first.
+"""The user's clock, what each loop has to do for them, and how the assistant speaks first.
 
 A loop's agenda is one value in `ctx.state`: its entries, each with the Unix time at which it is due. The loop is on
 only while it has entries, so an idle user runs no task. If two tasks change one agenda at once, the later runs again.
 """
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
-from worker_agent import Context
-from worker_agent.channels import linked_threads
+from worker_agent import Context, UserFacingError
+from worker_agent.channels import Phone, linked_threads
 
-HOUR_S, DAY_S = 3_600, 86_400
-DEFAULT_CLOCK = {"timezone": "UTC", "quiet_from": 22, "quiet_until": 8}
+HOUR_S = 3_600
+DAY_S = 86_400
+NO_ZONE = "The user's time zone is unknown. Ask them where they are, and call set_clock."
 
 
-async def add(ctx: Context, loop: str, entry: str, delay_s: float = 0) -> None:
+@dataclass(frozen=True)
+class Clock:
+    """A user's time zone, and the hours in which only reminders may disturb them."""
+
+    timezone: str = ""
+    """Empty until the user has named one. UTC stands in for it."""
+    quiet_from: int = 22
+    quiet_until: int = 8
+
+
+async def read_clock(ctx: Context) -> Clock:
+    """Return the user's settings."""
+    return Clock(**await ctx.state.get("clock", {}))
+
+
+async def local_time(ctx: Context) -> datetime:
+    """Return the time in the user's zone."""
+    clock = await read_clock(ctx)
+    return (await ctx.now()).astimezone(ZoneInfo(clock.timezone or "UTC"))
+
+
+async def describe_time(ctx: Context) -> str:
+    """Return the time for a model, which cannot work out the day of the week."""
+    clock = await read_clock(ctx)
+    return f"{await local_time(ctx):%A %Y-%m-%d %H:%M} {clock.timezone or 'UTC (time zone not set)'}"
+
+
+async def in_user_zone(ctx: Context, time: datetime) -> datetime:
+    """Return a time in the user's zone. One without an offset is read in that zone, so the zone must be known."""
+    clock = await read_clock(ctx)
+    if not clock.timezone and not time.tzinfo:
+        raise UserFacingError(NO_ZONE)
+    zone = ZoneInfo(clock.timezone or "UTC")
+    # By way of UTC, a time that the start of daylight saving skips becomes the real one an hour later.
+    return time.replace(tzinfo=time.tzinfo or zone).astimezone(UTC).astimezone(zone)
+
+
+async def note_message(ctx: Context, thread: str) -> None:
+    """Plan what follows a conversation. Each message postpones it, so it costs its model calls only once."""
+    if thread != Phone.name:  # Nobody would hear what is said there after the call.
+        await ctx.state.put("thread", thread)
+    await add(ctx, "take_notes", thread, delay_s=HOUR_S)
+    await add(ctx, "heartbeat", thread, delay_s=2 * HOUR_S)
+    await add(ctx, "daily_summary", thread)
+    if await ctx.state.get("call_again"):  # The user is back, and has seen the reminder in writing.
+        await save(ctx, "call_again", {})
+
+
+async def add(ctx: Context, loop: str, entry: str, *, delay_s: float = 0) -> None:
     """Give a loop something to do. An equal entry is replaced."""
-    await save(ctx, loop, await ctx.state.get(loop, {}) | {entry: (await ctx.now()).timestamp() + delay_s})
+    entries = await ctx.state.get(loop, {})
+    entries[entry] = (await ctx.now()).timestamp() + delay_s
+    await save(ctx, loop, entries)
 
 
 async def remove(ctx: Context, loop: str, entry: str) -> bool:
     """Remove an entry, and return whether it was there."""
-    if is_found := (entries := await ctx.state.get(loop, {})).pop(entry, None) is not None:
-        await save(ctx, loop, entries)
-    return is_found
+    entries = await ctx.state.get(loop, {})
+    if entry not in entries:
+        return False
+    del entries[entry]
+    await save(ctx, loop, entries)
+    return True
 
 
 async def take_due(ctx: Context, loop: str, *, is_time: bool = True) -> list[str]:
     """Remove and return the entries that are due, or none unless `is_time`. Commit, so that no other run gets them."""
-    entries, now_s = await ctx.state.get(loop, {}), (await ctx.now()).timestamp()
+    entries = await ctx.state.get(loop, {})
+    now_s = (await ctx.now()).timestamp()
     due = [entry for entry in sorted(entries, key=entries.get) if is_time and entries[entry] <= now_s]
     await save(ctx, loop, {entry: due_s for entry, due_s in entries.items() if entry not in due})
     await ctx.commit()
@@ -40,32 +96,39 @@ async def save(ctx: Context, loop: str, entries: dict[str, float]) -> None:
     await ctx.state.put(loop, entries)
     if not entries:
         await ctx.unschedule(loop)
-    elif (due_s := min(entries.values())) > (await ctx.now()).timestamp() + HOUR_S:
-        await ctx.schedule(loop, loop, at=datetime.fromtimestamp(due_s - 60, UTC))  # That run enables it again.
+        return
+    first_due_s = min(entries.values())
+    if first_due_s > (await ctx.now()).timestamp() + HOUR_S:
+        await ctx.schedule(loop, loop, at=datetime.fromtimestamp(first_due_s - 60, UTC))  # That run enables it again.
     else:
-        await ctx.enable_loop(loop, timezone=(await ctx.state.get("clock", DEFAULT_CLOCK))["timezone"])
-
-
-async def local_time(ctx: Context) -> datetime:
-    """Return the time in the user's zone."""
-    return (await ctx.now()).astimezone(ZoneInfo((await ctx.state.get("clock", DEFAULT_CLOCK))["timezone"]))
+        clock = await read_clock(ctx)
+        await ctx.enable_loop(loop, timezone=clock.timezone or "UTC")
 
 
 async def quiet_s(ctx: Context) -> int:
     """Return how long the user's quiet hours still last, or 0 outside them."""
-    clock, now = await ctx.state.get("clock", DEFAULT_CLOCK), await local_time(ctx)
-    hours: int = (clock["quiet_until"] - now.hour) % 24
-    is_quiet = 0 < hours <= (clock["quiet_until"] - clock["quiet_from"]) % 24
-    return hours * HOUR_S - now.minute * 60 - now.second if is_quiet else 0
+    clock = await read_clock(ctx)
+    if not clock.timezone:  # The night of UTC may be their afternoon.
+        return 0
+    now = await local_time(ctx)
+    hours_left = (clock.quiet_until - now.hour) % 24
+    is_quiet = 0 < hours_left <= (clock.quiet_until - clock.quiet_from) % 24
+    return hours_left * HOUR_S - now.minute * 60 - now.second if is_quiet else 0
 
 
 async def tell(ctx: Context, *lines: str, is_urgent: bool = False) -> None:
     """Send one message where the user last wrote, but prefer a channel. In quiet hours, hold it."""
-    if not (text := "\n".join(lines)):
+    text = "\n".join(lines)
+    if not text:
         return
-    if not is_urgent and (delay_s := await quiet_s(ctx)):
-        await add(ctx, "send_held", text, delay_s)
-    else:
-        await ctx.commit()  # A conflict after the message would be too late.
-        last, linked = await ctx.state.get("thread", "main"), [thread.id for thread in await linked_threads(ctx)]
-        await ctx.threads.get(linked[0] if linked and last not in linked else last).say(text)
+    delay_s = 0 if is_urgent else await quiet_s(ctx)
+    if delay_s:
+        await add(ctx, "send_held", text, delay_s=delay_s)
+        return
+    await ctx.commit()  # A conflict after the message would be too late.
+    thread = await ctx.state.get("thread", "main")
+    linked = [each.id for each in await linked_threads(ctx)]
+    if linked and thread not in linked:
+        thread = linked[0]
+    # It may quote a mail or a page, so the model must not take it for its own words.
+    await ctx.threads.get(thread).say(text, is_notice=True)

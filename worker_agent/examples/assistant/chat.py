@@ -1,18 +1,78 @@
-"""One turn of a conversation: the model answers, and calls tools on the way."""
+"""The agent, and one turn of a conversation with it."""
 
 import os
-from functools import cache, partial
-from typing import Any, cast
+from dataclasses import dataclass
+from typing import Any
 
-from pydantic import TypeAdapter
+from pydantic_ai import Agent, ModelHTTPError, RunContext, ToolDefinition, UsageLimitExceeded, UsageLimits
+from pydantic_ai.toolsets import AbstractToolset
 
-from worker_agent import App, Context, File, UserFacingError
+from worker_agent import App, Context, File, Thread, UserFacingError, WorkspaceTooLarge
+from worker_agent.channels import Phone
 from worker_agent.examples import voice
+from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
+from worker_agent.integrations.pydantic_ai.browser import browser_toolset
+from worker_agent.integrations.pydantic_ai.connections import connection_toolset
+from worker_agent.integrations.pydantic_ai.model import ConfiguredModel
+from worker_agent.integrations.pydantic_ai.tools import handler_toolset
+from worker_agent.integrations.pydantic_ai.windows import windows_toolset
+from worker_agent.runtime.outages import find_outage
 
-from . import agenda, memory, tools
+from . import agenda, mail, memory, services, tools
 
-ROUNDS_MAX = 15
+MODEL_CALLS_MAX = 30
 VOICE_TYPES = ("audio/ogg", "audio/wav", "audio/x-wav") if "PIPER_VOICE" in os.environ else ()
+NOT_HEARD = "[The user has sent a voice message or another recording, which you cannot hear. Ask them to write.]"
+FILE_REFUSED = "I could not read what you have attached. Please send it again in another format."
+WRITTEN_STYLE = "You are in a chat. Keep your messages short. You may use Markdown."
+SPOKEN_STYLE = """You are on the phone. Answer in one or two short sentences, without Markdown, lists or links.
+Before you use a tool, say in a few words what you are about to do."""
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What the agent is told at the start of a turn."""
+
+    notes: str
+    is_call: bool
+
+
+def may_change_something(_run: RunContext[Any], tool: ToolDefinition, _arguments: dict[str, Any]) -> bool:
+    """Return whether a tool belongs to an MCP server, which has not declared that it only reads."""
+    metadata = tool.metadata or {}
+    return "annotations" in metadata and not (metadata["annotations"] or {}).get("readOnlyHint")
+
+
+toolsets: list[AbstractToolset[Situation]] = [handler_toolset(tools.TOOLS, id="own")]
+toolsets += [connection_toolset(each).approval_required(may_change_something) for each in services.connections]
+if services.has_browser:
+    toolsets.append(browser_toolset())
+if services.windows_users:
+    toolsets.append(windows_toolset(users=services.windows_users, policy_summary=services.windows_policy))
+
+agent = Agent(
+    name="assistant",
+    deps_type=Situation,
+    instructions=memory.INSTRUCTIONS,
+    toolsets=toolsets,
+    capabilities=[ConfiguredModel(), Durability(event_stream_handler=emit_text)],
+    retries=3,
+)
+
+
+@agent.instructions
+def style(run: RunContext[Situation]) -> str:
+    """Return how to speak. It is the same for a whole thread."""
+    return SPOKEN_STYLE if run.deps.is_call else WRITTEN_STYLE
+
+
+# State is added to the conversation whenever it changes. In the instructions, each change would empty the provider's
+# cache, and whatever a stranger has got into the notes would speak with the operator's voice.
+@agent.state(authority="none")
+def notes(run: RunContext[Situation]) -> str | None:
+    """Return IDENTITY.md and MEMORY.md."""
+    return run.deps.notes or None
+
 
 app = App()
 if VOICE_TYPES:
@@ -22,62 +82,64 @@ if VOICE_TYPES:
 @app.task(pool="gpt", serial="thread", chat=True)
 async def chat(ctx: Context, message: str) -> str:
     """Answer a message. A voice message also gets a spoken answer."""
-    if not (thread := ctx.thread):
-        return await converse(ctx, await ctx.history())
-    await ctx.state.put("thread", thread.id)
-    # Each message postpones these loops, so each calls the model once for a whole conversation.
-    await agenda.add(ctx, "take_notes", thread.id, agenda.HOUR_S)
-    await agenda.add(ctx, "heartbeat", thread.id, 2 * agenda.HOUR_S)
-    await agenda.add(ctx, "daily_summary", thread.id)
-    await ctx.commit()
-    messages = await thread.history()
-    if not (recordings := [file for file in await thread.attachments() if file.media_type in VOICE_TYPES]):
-        return await converse(ctx, messages)
-    words = await ctx.call(voice.transcribe, {"audio": await thread.download(recordings[0])})
-    await thread.say(f"I heard: {words}")  # So that later turns have the words too.
-    if answer := await converse(ctx, [*messages, {"role": "user", "content": words or "[silence]"}]):
-        await thread.say("", [File(await ctx.call(voice.speak, {"text": answer}), "audio/wav", "answer.wav")])
+    thread = ctx.thread
+    if thread is None:
+        return await converse(ctx, message)
+    await agenda.note_message(ctx, thread.id)
+    attachments = await thread.attachments()
+    recordings = [file for file in attachments if file.media_type in VOICE_TYPES]
+    if not recordings:
+        has_audio = any(file.media_type.startswith("audio/") for file in attachments)
+        remarks = [NOT_HEARD] if has_audio else []
+        if attachments:
+            remarks.append(await save_attachments(ctx, thread))
+        return await converse(ctx, "\n".join([message, *remarks]).strip())
+
+    transcripts = [await ctx.call(voice.transcribe, {"audio": await thread.download(each)}) for each in recordings]
+    words = "\n".join(transcripts)
+    await thread.say(f"I heard: {words}", is_notice=True)
+    answer = await converse(ctx, f"{message}\n{words}".strip() or "[silence]")
+    if answer:
+        speech = await ctx.call(voice.speak, {"text": answer})
+        await thread.say("", [File(speech, "audio/wav", "answer.wav")])
     return answer
 
 
-async def converse(ctx: Context, messages: list[dict[str, Any]]) -> str:
-    """Stream the model's replies into the thread, and run its tool calls until it makes no more."""
-    messages = [await memory.instructions(ctx), *messages]
-    offered = {tool.__name__: tool for tool in await tools.available(ctx)}
-    schemas = [describe(tool) for tool in offered.values()]
-    for _ in range(ROUNDS_MAX):
-        reply = await ctx.llm.chat(messages, tools=schemas, stream=True)
-        if not reply.tool_calls:
-            return reply.text
-        messages.append(reply.message)
-        for call in reply.tool_calls:
-            result = await run_tool(ctx, offered, **call["function"])
-            # If the user stops the turn, what a tool has done stays done, and the thread has its result.
-            await ctx.commit()
-            messages.append(await ctx.step("tool result", tool_message, call["id"], result))
-    raise UserFacingError(f"I stopped after {ROUNDS_MAX} rounds of tools. Tell me if I should go on.")
-
-
-async def tool_message(call_id: str, result: str) -> dict[str, Any]:
-    """Return a result as a message. A step that returns one stores it in the thread."""
-    return {"role": "tool", "tool_call_id": call_id, "content": result}
-
-
-@cache
-def describe(tool: tools.Tool) -> dict[str, Any]:
-    """Return a tool's definition for the model."""
-    function = {"name": tool.__name__, "description": tool.__doc__, "parameters": bind(tool, None).json_schema()}
-    return {"type": "function", "function": function}
-
-
-def bind(tool: tools.Tool, ctx: Context | None) -> TypeAdapter[Any]:
-    """Return a validator that calls a tool with its other arguments."""
-    return TypeAdapter(cast(Any, partial(tool, ctx)))
-
-
-async def run_tool(ctx: Context, offered: dict[str, tools.Tool], name: str, arguments: str) -> str:
-    """Check a call's arguments and make it. The model gets any error, so that it can try something else."""
+async def save_attachments(ctx: Context, thread: Thread) -> str:
+    """Put the message's files where the shell can read them, for a month. Return what to tell the model."""
     try:
-        return str(await bind(offered[name], ctx).validate_json(arguments or "{}"))
-    except Exception as error:
-        return f"{type(error).__name__}: {error}"[:1_000]
+        async with ctx.workspace() as workspace:
+            paths = await thread.save_attachments(workspace)
+    except WorkspaceTooLarge:
+        return "[The attached files are not in your workspace, because it is full.]"
+    await agenda.add(ctx, "tidy_workspace", "attachments")
+    return f"[Saved in your workspace: {', '.join(paths)}]" if paths else ""
+
+
+async def converse(ctx: Context, message: str) -> str:
+    """Run the agent on the conversation so far. Its replies are streamed."""
+    prompt = f"[Sent {await agenda.describe_time(ctx)}]\n{message}"
+    await ctx.commit()  # Every attempt must have this prompt, even if another turn now changes the time zone.
+    situation = Situation(
+        notes=await memory.read_notes(ctx),
+        is_call=ctx.thread is not None and ctx.thread.id == Phone.name,
+    )
+    history = History(ctx, resume=False)
+    try:
+        result = await agent.run(
+            prompt,
+            deps=situation,
+            message_history=await history.load(),
+            capabilities=[history],
+            usage_limits=UsageLimits(request_limit=MODEL_CALLS_MAX),
+        )
+    except UsageLimitExceeded:
+        raise UserFacingError(f"I stopped after {MODEL_CALLS_MAX} steps. Tell me if I should go on.") from None
+    except ModelHTTPError as error:
+        # An account without credit can get the status 400 too. The task then waits.
+        is_bad_request = error.status_code in (400, 415, 422) and not find_outage(error)
+        if is_bad_request and ctx.thread and await ctx.thread.attachments():
+            raise UserFacingError(FILE_REFUSED) from error
+        raise
+    await mail.follow_gmail(ctx)
+    return result.output

@@ -1,67 +1,72 @@
-"""The loops of cluster.toml, except `check_mail`. None calls the model unless its agenda has something due."""
+"""The loops, except `check_mail` and `call_again`. None calls the model unless something is due."""
 
 from datetime import timedelta
+from urllib.parse import urlsplit
 
 from worker_agent import App, Context
+from worker_agent.channels import typed_text
+from worker_agent.integrations.pydantic_ai.browser import Reading, read_url
 
-from . import agenda, memory, tools
+from . import agenda, memory
+
+PAGE_CHARS_MAX = 10_000
+FEED_TITLES = """xml => [...new DOMParser().parseFromString(xml, "text/xml").querySelectorAll("title")]
+    .map(title => title.textContent).join("\\n")"""
 
 app = App()
 
 
-@app.task
-async def send_reminders(ctx: Context) -> None:
-    """Send the reminders that are due. The user chose their time, so quiet hours do not hold them."""
-    await agenda.tell(ctx, *await agenda.take_due(ctx, "send_reminders"), is_urgent=True)
-
-
-@app.task
+@app.task(loop="*/15 * * * *", priority="P4")
 async def send_held(ctx: Context) -> None:
     """Send what was held during the quiet hours, as one message."""
     await agenda.tell(ctx, *await agenda.take_due(ctx, "send_held"))
 
 
-@app.task
+@app.task(loop="0 * * * *")
 async def morning_briefing(ctx: Context) -> None:
     """List the to-dos of the coming day, in the hour after the quiet ones."""
-    clock, now = await ctx.state.get("clock", agenda.DEFAULT_CLOCK), await agenda.local_time(ctx)
-    todos = await agenda.take_due(ctx, "morning_briefing", is_time=now.hour == clock["quiet_until"])
+    clock = await agenda.read_clock(ctx)
+    now = await agenda.local_time(ctx)
+    todos = await agenda.take_due(ctx, "morning_briefing", is_time=now.hour == clock.quiet_until)
     await agenda.tell(ctx, *(f"Coming up: {todo}" for todo in todos))
 
 
-@app.task
+@app.task(loop="0 */3 * * *")
 async def nudge_todos(ctx: Context) -> None:
     """Name the to-dos that have become overdue."""
-    for todo in (todos := await agenda.take_due(ctx, "nudge_todos")):
+    todos = await agenda.take_due(ctx, "nudge_todos")
+    for todo in todos:
         await agenda.remove(ctx, "morning_briefing", todo)
+    if todos:  # They stay among the plans until they are cancelled.
+        await ctx.state.put("overdue", [*await ctx.state.get("overdue", []), *todos])
     await agenda.tell(ctx, *(f"Overdue: {todo}" for todo in todos))
 
 
-@app.task
+@app.task(loop="0 */2 * * *")
 async def chase_replies(ctx: Context) -> None:
     """Name those who have not answered the user's mail."""
     await agenda.tell(ctx, *await agenda.take_due(ctx, "chase_replies"))
 
 
-@app.task
+@app.task(loop="0 */12 * * *")
 async def report_failures(ctx: Context) -> None:
     """Name the mail account and the pages whose last check has failed."""
     await agenda.tell(ctx, *await agenda.take_due(ctx, "report_failures"))
 
 
-@app.task(pool="browser")
+@app.task(loop="*/15 * * * *", priority="P4", pool="browser")
 async def watch_pages(ctx: Context) -> None:
     """Send the new lines of the watched pages."""
     await watch(ctx, "watch_pages", is_feed=False)
 
 
-@app.task(pool="browser")
+@app.task(loop="*/30 * * * *", priority="P4", pool="browser")
 async def watch_feeds(ctx: Context) -> None:
     """Send the new titles of the watched feeds."""
     await watch(ctx, "watch_feeds", is_feed=True)
 
 
-@app.task(pool="gpt")
+@app.task(loop="*/30 * * * *", priority="P4", pool="gpt")
 async def heartbeat(ctx: Context) -> None:
     """Look back at a conversation that has come to rest, and speak up if that would help."""
     threads = await agenda.take_due(ctx, "heartbeat", is_time=not await agenda.quiet_s(ctx))
@@ -69,44 +74,47 @@ async def heartbeat(ctx: Context) -> None:
     await agenda.tell(ctx, await memory.think(ctx, request, await conversation(ctx, threads)))
 
 
-@app.task(pool="gpt")
+@app.task(loop="0 * * * *", pool="gpt")
 async def take_notes(ctx: Context) -> None:
-    """Remember what the user has said about themselves. Other messages may quote strangers, so they are left out."""
+    """Remember what the user has said about themselves. Only their own messages are read."""
     said = await conversation(ctx, await agenda.take_due(ctx, "take_notes"), roles=("user",))
-    if facts := await memory.think(ctx, "List the lasting facts about the user that MEMORY.md lacks.", said):
+    facts = await memory.think(ctx, "List the lasting facts about the user that MEMORY.md lacks.", said)
+    if facts:
         await memory.remember(ctx, facts)
 
 
-@app.task(pool="gpt")
+@app.task(loop="0 */6 * * *", pool="gpt")
 async def compact_memory(ctx: Context) -> None:
     """Shorten a long MEMORY.md, and keep the previous version beside it."""
     for path in await agenda.take_due(ctx, "compact_memory"):
         old = await memory.read(ctx, path)
-        if new := await memory.think(ctx, "Rewrite this in 500 words or fewer. Drop repeated and outdated facts.", old):
+        new = await memory.think(ctx, "Rewrite this in 500 words or fewer. Drop repeated and outdated facts.", old)
+        if new:
             await memory.write(ctx, f"{path}.old", old)
             await memory.write(ctx, path, new)
 
 
-@app.task(pool="gpt")
+@app.task(loop="0 0 * * *", pool="gpt")
 async def daily_summary(ctx: Context) -> None:
     """Write the past day into the diary."""
     day = await conversation(ctx, await agenda.take_due(ctx, "daily_summary"))
-    if summary := await memory.think(ctx, "Summarize this day in a few lines.", day):
+    summary = await memory.think(ctx, "Summarize this day in a few lines.", day)
+    if summary:
         path = f"diary/{await agenda.local_time(ctx) - timedelta(hours=12):%Y-%m-%d}.md"
         await memory.write(ctx, path, summary, append=True)
         await agenda.add(ctx, "weekly_review", path)
 
 
-@app.task(pool="gpt")
+@app.task(loop="0 0 * * 0", pool="gpt")
 async def weekly_review(ctx: Context) -> None:
     """Send a review of the week's diary."""
     week = "".join([await memory.read(ctx, path) for path in await agenda.take_due(ctx, "weekly_review")])
     await agenda.tell(ctx, await memory.think(ctx, "Review the user's week for them: what is still open?", week))
 
 
-@app.task
+@app.task(loop="0 0 1 * *")
 async def tidy_workspace(ctx: Context) -> None:
-    """Delete the scratch files that have not changed for a month, and come back if others are left."""
+    """Delete the scratch files and attachments that have not changed for a month. Come back if others are left."""
     for path in await agenda.take_due(ctx, "tidy_workspace"):
         async with ctx.workspace(hosts=[]) as workspace:
             left = await workspace.run(f"find {path} -type f ( -mtime +30 -delete -o -print )".split())
@@ -115,23 +123,53 @@ async def tidy_workspace(ctx: Context) -> None:
 
 
 async def conversation(ctx: Context, threads: list[str], roles: tuple[str, ...] = ("user", "assistant")) -> str:
-    """Return the last day's messages in some threads."""
+    """Return the last day's messages in some threads, without what the user has only quoted or forwarded."""
     since_ms = 1000 * ((await ctx.now()).timestamp() - agenda.DAY_S)
-    events = [event for thread in threads for event in await ctx.threads.get(thread).events(limit=200)]
-    return "\n".join(f"{e.type}: {e.text[:1_000]}" for e in events if e.type in roles and e.unix_ms >= since_ms)
+    lines = []
+    for thread in threads:
+        for event in await ctx.threads.get(thread).events(limit=200):
+            if event.type in roles and event.text and event.unix_ms >= since_ms:
+                speaker = "notice" if event.is_notice else event.type
+                lines.append(f"{speaker}: {typed_text(event.text)[:1_000]!r}")
+    return "\n".join(lines)
 
 
-async def watch(ctx: Context, loop: str, is_feed: bool) -> None:
+async def watch(ctx: Context, loop: str, *, is_feed: bool) -> None:
     """Read the addresses on a loop's agenda, and send the lines that they did not have last time."""
-    before, seen, news = await ctx.state.get(f"{loop}/seen", {}), {}, list[str]()
+    seen_before = await ctx.state.get(f"{loop}/seen", {})
+    seen = {}
+    news: list[str] = []
     for url in await ctx.state.get(loop, {}):
+        old_lines = seen_before.get(url)
         try:
-            seen[url] = (await ctx.step("read", tools.read_page, ctx, url, is_feed)).splitlines()
-            await agenda.remove(ctx, "report_failures", f"I cannot read {url}")
+            reading = await ctx.step("read", read_page, ctx, url, is_feed=is_feed)
         except Exception:
-            seen[url] = before.get(url)
+            seen[url] = old_lines
             await agenda.add(ctx, "report_failures", f"I cannot read {url}")
-        if (old := before.get(url)) is not None:
-            news += [f"New at {url}: {line[:200]!r}" for line in seen[url] if line.strip() and line not in old][:5]
+            continue
+        await agenda.remove(ctx, "report_failures", f"I cannot read {url}")
+        if reading.moved_to:
+            await agenda.remove(ctx, loop, url)
+            # Only the hosts are named, because a tap on the URL would follow it.
+            host = urlsplit(url).hostname
+            moved = f'A page that I watch on "{host}" now leads to another site, "{reading.moved_to}".'
+            news.append(f"{moved} I have stopped watching it. If you trust that site, ask me to watch the page there.")
+            continue
+        seen[url] = reading.text.splitlines()
+        if old_lines is not None:
+            new_lines = [line for line in seen[url] if line.strip() and line not in old_lines]
+            news += [f"New at {url}: {line[:200]!r}" for line in new_lines[:5]]
     await ctx.state.put(f"{loop}/seen", seen)
     await agenda.tell(ctx, *news)
+
+
+async def read_page(ctx: Context, url: str, *, is_feed: bool) -> Reading:
+    """Return a page's text, or a feed's titles. Only public addresses on allowed sites can be read."""
+    reading = await read_url(ctx, url, as_source=is_feed)
+    if reading.moved_to:
+        return reading
+    text = reading.text
+    if is_feed:
+        async with ctx.browser.page() as page:
+            text = await page.evaluate(FEED_TITLES, text)
+    return Reading(text[:PAGE_CHARS_MAX])

@@ -1,51 +1,95 @@
 """The user's own mail account. Anyone can write to it, so nothing is sent from it without the user's approval."""
 
 import os
-from typing import Annotated, Any
+from dataclasses import dataclass
+from typing import Annotated
 
 from pydantic import Field
 
-from worker_agent import App, BlockingContext, Context, PermanentError, Step
+from worker_agent import App, BlockingContext, Context, NotConnected, Outage, PermanentError, Step, UserFacingError
 from worker_agent.channels.mailbox import Mail, Mailbox
 
-from . import agenda
+from . import agenda, services
 
-INBOX_MAILS_MAX = 20
+MAILS_MAX = 10
 TEXT_CHARS_MAX = 2_000
 """A draft must be short enough for an approval to show all of it."""
+GMAIL_SERVERS = {"imap": Mailbox.imap, "smtp": Mailbox.smtp}
 CANNOT_CHECK = "I cannot check your mail. Has its password changed?"
 NO_REPLY = "You have had no reply from {} for three days."
 
 app = App()
 
 
+@dataclass(frozen=True)
+class Account:
+    """Where the user's mail is. It has no password, so it may be stored."""
+
+    address: str
+    imap: str = Mailbox.imap
+    smtp: str = Mailbox.smtp
+    uses_oauth: bool = False
+
+
 @app.task(pool="email")
 async def connect_mail(ctx: Context, address: str, imap: str = Mailbox.imap, smtp: str = Mailbox.smtp) -> str:
-    """Start to check an account. This is no tool, because whoever chooses the server gets the password."""
-    await ctx.state.put("mail/account", {"address": address, "imap": imap, "smtp": smtp})
-    await ctx.state.delete("mail/cursor")
-    await receive(ctx)
-    await ctx.enable_loop(check_mail)
+    """Start to check an account with a password. This is no tool, because whoever chooses the server gets that."""
+    account = Account(address, imap, smtp)
+    await start_checking(ctx, account)
+    await receive(ctx, account)  # If the login fails, nothing is stored.
     return f"Connected to {address}."
 
 
-@app.task(pool="email")
+async def follow_gmail(ctx: Context) -> None:
+    """Start to check the user's Gmail, if they have just connected it."""
+    account = await connected_gmail(ctx)
+    if account and vars(account) != await ctx.state.get("mail/account"):
+        await start_checking(ctx, account)
+        await ctx.commit()
+        await ctx.submit(check_mail, detached=True)  # So that what arrives from now on is announced.
+
+
+async def start_checking(ctx: Context, account: Account) -> None:
+    """Make the loop check an account, in place of any other."""
+    await ctx.state.put("mail/account", vars(account))
+    await ctx.state.delete("mail/cursor")
+    await ctx.enable_loop(check_mail)
+
+
+@app.task(loop="*/10 * * * *", priority="P3", pool="email")
 async def check_mail(ctx: Context) -> None:
     """Tell the user who has written."""
+    stored = await ctx.state.get("mail/account")
+    if stored is None:
+        return
     try:
-        mails = await receive(ctx)
+        mails = await receive(ctx, Account(**stored))
+    except NotConnected:
+        await ctx.state.delete("mail/account")
+        await ctx.unschedule("check_mail")
+        await agenda.tell(ctx, "I no longer have access to your Gmail, so I have stopped checking it.")
+        return
     except PermanentError as error:
         ctx.log.warning("%s", error)
-        return await agenda.add(ctx, "report_failures", CANNOT_CHECK)
+        await agenda.add(ctx, "report_failures", CANNOT_CHECK)
+        return
     await agenda.remove(ctx, "report_failures", CANNOT_CHECK)
     for mail in mails:
-        await agenda.remove(ctx, "chase_replies", NO_REPLY.format(mail["from"].lower()))
-    await agenda.tell(ctx, *(f"New mail from {mail['from']}: {mail['subject']!r}" for mail in mails))
+        if not mail.is_automatic:  # "I am out of the office" is no reply.
+            await agenda.remove(ctx, "chase_replies", NO_REPLY.format(mail.sender.lower()))
+    await agenda.tell(ctx, *(f"New mail from {mail.sender}: {mail.subject!r}" for mail in mails))
 
 
-async def read_mail(ctx: Context) -> str:
-    """Return the user's latest mail."""
-    return str(await ctx.state.tail("mail/inbox", INBOX_MAILS_MAX))
+async def read_mail(ctx: Context, containing: str = "") -> list[dict[str, str]] | str:
+    """Return the latest mail in the user's inbox, or the latest that contains a word or a phrase."""
+    account = await find_account(ctx)
+    try:
+        mails = await ctx.step("read mail", latest, ctx.blocking, account, containing)
+    except (Outage, PermanentError) as error:  # The user waits, so the turn does not wait for the server.
+        raise UserFacingError(f"The mail cannot be read: {error}") from None
+    if not mails:
+        return "There is no such mail."
+    return [{"from": each.sender, "date": each.date, "subject": each.subject, "text": each.text} for each in mails]
 
 
 async def send_mail(
@@ -55,47 +99,87 @@ async def send_mail(
     text: Annotated[str, Field(max_length=TEXT_CHARS_MAX)],
 ) -> str:
     """Show the user a mail, and send it if they approve."""
+    account = await find_account(ctx)
     prompt = f"Send this mail?\nTo: {to}\nSubject: {subject}\n\n{text}"
     signal = f"send-{await ctx.uuid()}"  # A late answer must not approve the next draft.
     if await ctx.wait_for(signal, senders="user", prompt=prompt, timeout_s=2 * agenda.DAY_S) is not True:
         return "Not sent: the user has not approved it."
-    account = await ctx.state.get("mail/account")
-    await ctx.step(Step("send", at_most_once=True), send, ctx.blocking, account, to, subject, text)
-    await agenda.add(ctx, "chase_replies", NO_REPLY.format(to.lower()), 3 * agenda.DAY_S)
+    try:
+        await ctx.step(Step("send", at_most_once=True), send, ctx.blocking, account, to=to, subject=subject, text=text)
+    except (Outage, PermanentError) as error:
+        raise UserFacingError(f"The mail may not have been sent: {error}") from None
+    await agenda.add(ctx, "chase_replies", NO_REPLY.format(to.lower()), delay_s=3 * agenda.DAY_S)
     return "Sent."
 
 
-async def receive(ctx: Context) -> list[dict[str, str]]:
-    """Add the new mail to the user's state, and return it."""
-    account, cursor = await ctx.state.get("mail/account"), await ctx.state.get("mail/cursor", "")
-    mails, cursor = await ctx.step("fetch", fetch, ctx.blocking, account, cursor)
+async def connected_gmail(ctx: Context) -> Account | None:
+    """Return the Gmail account that the user has connected, if any."""
+    info = await ctx.connection(services.gmail).info() if services.gmail else None
+    return Account(info.account, uses_oauth=True) if info else None
+
+
+async def find_account(ctx: Context) -> Account:
+    """Return the user's connected Gmail, or else their account with a password. Raises NotConnected."""
+    account = await connected_gmail(ctx)
+    if account:
+        return account
+    stored = await ctx.state.get("mail/account")
+    if not stored or stored["uses_oauth"]:
+        raise NotConnected("No mail account is connected.")
+    return Account(**stored)
+
+
+async def receive(ctx: Context, account: Account) -> list[Mail]:
+    """Return the mail that has arrived since the last call. The first call only notes where the inbox ends."""
+    mails, cursor = await ctx.step("fetch", fetch, ctx.blocking, account, await ctx.state.get("mail/cursor", ""))
     await ctx.state.put("mail/cursor", cursor)
-    if mails:
-        await ctx.state.append("mail/inbox", *mails)
-        await ctx.state.trim("mail/inbox", keep=INBOX_MAILS_MAX)
-    return mails
+    # Mail from machines counts, because an airline is one. But the assistant's own would be announced for ever.
+    return [mail for mail in mails if not services.own_address or mail.sender.lower() != services.own_address.lower()]
 
 
-def fetch(ctx: BlockingContext, account: dict[str, Any], cursor: str) -> tuple[list[dict[str, str]], str]:
-    """Return the mail after a cursor, and the next one. Automatic mail is left out: it may be the assistant's own."""
-    messages, cursor = open_mailbox(ctx, account).fetch(cursor)
-    return [
-        {"from": mail.sender[:254], "subject": mail.subject[:200], "text": mail.text[:TEXT_CHARS_MAX]}
-        for mail in map(Mail.parse, messages)
-        if not mail.is_automatic
-    ], cursor
+def fetch(ctx: BlockingContext, account: Account, cursor: str) -> tuple[list[Mail], str]:
+    """Return the mail after a cursor, and the next cursor."""
+    mailbox = open_mailbox(ctx, account)
+    if not cursor:
+        with mailbox.inbox() as inbox:
+            return [], inbox.end()
+    messages, cursor = mailbox.fetch(cursor)
+    return [shortened(each) for each in messages], cursor
 
 
-def send(ctx: BlockingContext, account: dict[str, Any], to: str, subject: str, text: str) -> None:
+def latest(ctx: BlockingContext, account: Account, containing: str) -> list[Mail]:
+    """Return the newest mail that contains a text."""
+    return [shortened(each) for each in open_mailbox(ctx, account).latest(containing, count_max=MAILS_MAX)]
+
+
+def send(ctx: BlockingContext, account: Account, *, to: str, subject: str, text: str) -> None:
     """Send a mail from the account."""
     open_mailbox(ctx, account).send(to, subject, text, key=ctx.idempotency_key)
 
 
-def open_mailbox(ctx: BlockingContext, account: dict[str, Any]) -> Mailbox:
-    """Return the account with its password, which only a step can read."""
+def shortened(message: bytes) -> Mail:
+    """Return the part of a message that is worth a place in a prompt."""
+    mail = Mail.parse(message)
+    return Mail(
+        sender=mail.sender[:254],
+        subject=mail.subject[:200],
+        text=mail.text[:TEXT_CHARS_MAX],
+        is_automatic=mail.is_automatic,
+        date=mail.date[:50],
+    )
+
+
+def open_mailbox(ctx: BlockingContext, account: Account) -> Mailbox:
+    """Return the account with its token or its password, which only a step can read."""
+    if account.uses_oauth:
+        if not services.gmail:
+            raise NotConnected("Gmail is no longer set up.")
+        return Mailbox.connected(ctx.connection(services.gmail), **GMAIL_SERVERS)
     listed = os.environ.get("MAIL_SERVERS", f"{Mailbox.imap} {Mailbox.smtp}").split()
-    if unlisted := {account["imap"], account["smtp"]} - set(listed):  # Or a user could reach the private network.
-        raise PermanentError(f"mail server {min(unlisted)!r} is not allowed; the operator can add it to MAIL_SERVERS")
-    if not (password := ctx.secrets.get("mail_password")):
+    for server in (account.imap, account.smtp):
+        if server not in listed:  # Or a user could reach the private network.
+            raise PermanentError(f"mail server {server!r} is not allowed; the operator can add it to MAIL_SERVERS")
+    password = ctx.secrets.get("mail_password")
+    if not password:
         raise PermanentError(f"the mail password is missing; run `clusterctl secrets set {ctx.user} mail_password`")
-    return Mailbox(password=password, **account)
+    return Mailbox(account.address, password, imap=account.imap, smtp=account.smtp)

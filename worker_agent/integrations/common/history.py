@@ -33,7 +33,7 @@ from coordinator.features.threads.history import FAILED_CHARS_MAX
 from coordinator.features.threads.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.messages import Dialect
-from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends
@@ -92,7 +92,7 @@ class Conversation(NamedTuple):
     messages: list[Any]
     """Oldest first. The open tool calls of unfinished turns are given results."""
     state: Json
-    corrector: Corrector[Json] | None
+    source: ConversationSource | None
     """Set if it is the conversation of the task's thread, or a chat client's."""
 
 
@@ -188,7 +188,7 @@ class MessageLog:
         dialect = self.form.dialect
         sent = None if self._is_kept else self.adapter.client_history()
         if sent is not None:
-            return Conversation([*map(dialect.from_client, sent)], {}, Corrector(self.adapter, dialect))
+            return Conversation([*map(dialect.from_client, sent)], {}, ConversationSource())
 
         window = await ThreadWindow.read(self.adapter, dialect) if self.is_in_thread else None
         if window:
@@ -207,7 +207,7 @@ class MessageLog:
         by_position = defaultdict[int, list[Json]](list)
         for block in blocks:
             by_position[block.position or window.first_position] += block.messages
-        return Conversation(window.arrange(by_position), reader.state, window.corrector)
+        return Conversation(window.arrange(by_position), reader.state, window.source)
 
     async def _recent_entries(self, window: ThreadWindow[Json]) -> list[Json]:
         """Return the end of the log, with the history's turns and the latest state that is not superseded."""

@@ -32,12 +32,31 @@ class Dialect(Generic[M]):
     """How to read and make the messages of one framework."""
 
     user_message: Callable[[str], M]
+    assistant_message: Callable[[str], M]
     from_client: Callable[[ClientMessage], M]
     role: Callable[[M], Role]
     contents: Callable[[M], list[Any]]
     """Returns all that the model reads of a message, including the arguments of its tool calls."""
     edit_content: Callable[[M, Callable[[Any], Any]], M]
     """Returns a copy of a user's or a tool's message, whose content has passed through a function."""
+    without_text: Callable[[M], M | None]
+    """Returns an assistant's message without what it says to the user, or None if that is all of it."""
+    has_reasoning: Callable[[M], bool]
+    """Returns whether an assistant's message has reasoning or a signature, which only its provider can verify."""
+    without_reasoning: Callable[[M], M | None]
+    """Returns only the text and the tool calls of an assistant's message, or None if it has neither. The provider's ids
+    of its items go too, because OpenAI refuses one without the reasoning before it."""
+
+    def as_heard(self, messages: Sequence[M], heard: str) -> list[M]:
+        """Return a turn's messages with `heard` as its only reply. Its tool calls stay, because they ran."""
+        kept = list(messages)
+        while kept and self.role(kept[-1]) == "assistant":  # The last reply goes whole, with its signed reasoning.
+            kept.pop()
+        # What precedes the user's message was said before this turn.
+        start = next((index for index, each in enumerate(kept) if self.role(each) == "user"), 0)
+        edited = [self.without_text(each) if self.role(each) == "assistant" else each for each in kept[start:]]
+        reply = [self.assistant_message(heard)] if heard.strip() else []
+        return [*kept[:start], *(each for each in edited if each is not None), *reply]
 
     def tokens(self, messages: Sequence[M]) -> int:
         """Estimate the size of some messages."""
@@ -50,28 +69,38 @@ class Dialect(Generic[M]):
         """Return messages in which no text of the user or a tool exceeds `tokens_max`."""
         return self._edited(messages, lambda content: _shorten_content(content, tokens_max))
 
-    def without_files(self, messages: Sequence[M]) -> list[M]:
-        """Return messages in which a note replaces each file."""
+    def without_files(self, messages: Sequence[M], is_left_out: Callable[[Any], bool] = lambda _: True) -> list[M]:
+        """Return messages in which a note replaces each file, or those of `files` that a function selects."""
 
         def edit(content: Any) -> Any:
             if not isinstance(content, list):
                 return content
-            return [_text_part(FILE_LEFT_OUT, like=part) if _is_file(part) else part for part in content]
+            return [
+                _text_part(FILE_LEFT_OUT, like=part) if _is_file(part) and is_left_out(part) else part
+                for part in content
+            ]
 
         return self._edited(messages, edit)
 
+    def files(self, messages: Sequence[M]) -> list[Any]:
+        """Return the parts of the user's and the tools' messages that are files."""
+        given = [each for each in messages if self.role(each) in ("user", "tool")]
+        lists = [each for message in given for each in self.contents(message) if isinstance(each, list)]
+        return [part for parts in lists for part in parts if _is_file(part)]
+
     def pdfs(self, messages: Sequence[M]) -> set[str]:
-        """Return the PDFs in some messages, in base64."""
-        lists = (each for message in messages for each in self.contents(message) if isinstance(each, list))
-        return {_pdf_data(part) for parts in lists for part in parts} - {""}
+        """Return the PDFs among `files`, in base64."""
+        return {_pdf_data(part) for part in self.files(messages)} - {""}
 
     def with_pdf_texts(self, messages: Sequence[M], texts: Mapping[str, str]) -> list[M]:
-        """Return messages in which each PDF is replaced with its text. The keys of `texts` come from `pdfs`."""
+        """Return messages in which PDFs are replaced with their texts. The keys of `texts` come from `pdfs`."""
 
         def edit(content: Any) -> Any:
             if not isinstance(content, list):
                 return content
-            return [_text_part(texts[_pdf_data(part)], like=part) if _pdf_data(part) else part for part in content]
+            return [
+                _text_part(texts[_pdf_data(part)], like=part) if _pdf_data(part) in texts else part for part in content
+            ]
 
         return self._edited(messages, edit)
 

@@ -14,7 +14,7 @@ from coordinator.api import records
 from coordinator.features.threads.budget import first_kept, text_tokens
 from coordinator.features.threads.history import EMPTY, LEFT_OUT, Turn
 from worker_agent.integrations.common.messages import Dialect, M
-from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.sdk.adapter import Adapter
 
@@ -33,7 +33,7 @@ class ThreadWindow(Generic[M]):
     def __init__(self, adapter: Adapter, history: ThreadHistory, dialect: Dialect[M]) -> None:
         self.history = history
         self.own_position = adapter.turn_position
-        self.corrector = Corrector(adapter, dialect, history)
+        self.source = ConversationSource(history)
         self._adapter = adapter
         self._dialect = dialect
         self._turns = {position: turn for turn in history.turns for position in turn.turn_positions}
@@ -96,6 +96,16 @@ class ThreadWindow(Generic[M]):
         # The framework's messages of such a turn include the text that was edited away.
         stored = {**stored, **{position: self._user_messages(turn) for position, turn in self._taken_back.items()}}
         notes = {turn.position: turn.note for turn in history.turns if turn.note and not turn.is_own}
+        for turn in history.turns:
+            if turn.heard is None or turn.is_own:
+                continue
+            if turn.task_ids:
+                # A turn that was stopped early has stored nothing, and its message may be the first half of a sentence.
+                stored[turn.position] = dialect.as_heard(
+                    stored.get(turn.position) or self._user_messages(turn), turn.heard
+                )
+            else:  # An unasked message is among those of the next turn.
+                del notes[turn.position]
         earlier = {each for each in (*stored, *notes) if each != self.own_position and self.keeps(each)}
         blocks = [self._block(each, stored.get(each, ()), notes.get(each, "")) for each in sorted(earlier)]
 

@@ -27,11 +27,38 @@ from worker_agent.integrations.langgraph.thread import Row, ThreadIndex
 
 _DEEP_AGENTS_SUMMARY = "_summarization_event"
 """The channel in which Deep Agents keeps a summary of its own, with an index into `messages`."""
+_REASONING_TYPES = ("reasoning", "thinking", "redacted_thinking")
 _ROLES: dict[str, Role] = {"system": "system", "human": "user", "tool": "tool"}
 
 
 def _user_message(text: str) -> BaseMessage:
     return HumanMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: NO_TURN})
+
+
+def _assistant_message(text: str) -> BaseMessage:
+    return AIMessage(text, id=str(uuid4()), response_metadata={TURN_KEY: NO_TURN})
+
+
+def _without_text(message: BaseMessage) -> BaseMessage | None:
+    if not isinstance(message, AIMessage) or not message.tool_calls:
+        return None
+    if isinstance(message.content, str):
+        return message.model_copy(update={"content": ""})
+    kept = [part for part in message.content if isinstance(part, dict) and part.get("type") != "text"]
+    return message.model_copy(update={"content": kept})
+
+
+def _has_reasoning(message: BaseMessage) -> bool:
+    block_types = [each.get("type") for each in message.content if isinstance(each, dict)]
+    return "reasoning" in message.additional_kwargs or any(each in _REASONING_TYPES for each in block_types)
+
+
+def _without_reasoning(message: BaseMessage) -> BaseMessage | None:
+    calls = message.tool_calls if isinstance(message, AIMessage) else []
+    if not message.text and not calls:
+        return None
+    metadata = {key: value for key, value in message.response_metadata.items() if key == TURN_KEY}
+    return AIMessage(str(message.text), tool_calls=calls, name=message.name, response_metadata=metadata)
 
 
 def _contents(message: BaseMessage) -> list[Any]:
@@ -45,10 +72,14 @@ def _edit_content(message: BaseMessage, edit: Callable[[Any], Any]) -> BaseMessa
 
 DIALECT = Dialect[BaseMessage](
     user_message=_user_message,
+    assistant_message=_assistant_message,
     from_client=from_client,
     role=lambda message: _ROLES.get(message.type, "assistant"),
     contents=_contents,
     edit_content=_edit_content,
+    without_text=_without_text,
+    has_reasoning=_has_reasoning,
+    without_reasoning=_without_reasoning,
 )
 
 

@@ -30,12 +30,13 @@ from coordinator.features.tasks.payloads import to_plain
 from coordinator.features.tasks.waits import WAITS_MAX
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.approvals import together
-from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph import hooks
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer, address_of
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.front_end import FRONT_END_CALL
+from worker_agent.integrations.langgraph.identity import new_graph_id, plain_input, setup_digest
 from worker_agent.integrations.langgraph.inputs import with_client_history, with_thread_input
 from worker_agent.integrations.langgraph.run import GraphRun, OpenInterrupt, current_run, run_marker
 from worker_agent.integrations.langgraph.serializer import make_strict
@@ -99,7 +100,8 @@ def durable(graph: Graph, *, waits: bool = True, senders: Senders = "user", stre
     hooks.install()
     result = graph.copy({"checkpointer": Checkpointer(serde=serde), "store": store})
     bases = (type(graph),) if isinstance(graph, _Durable) else (_Durable, type(graph))
-    result.__class__ = type(type(graph).__name__, bases, {"waits": waits, "senders": senders, "emits_text": stream})
+    attributes = {"waits": waits, "senders": senders, "emits_text": stream, "graph_id": new_graph_id()}
+    result.__class__ = type(type(graph).__name__, bases, attributes)
     return result
 
 
@@ -112,6 +114,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
     waits: ClassVar[bool]
     senders: ClassVar[Senders]
     emits_text: ClassVar[bool]
+    graph_id: ClassVar[str]
 
     async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
         if current_run.get():
@@ -123,7 +126,8 @@ class _Durable(Pregel[Any, Any, Any, Any]):
 
         if options.get("stream_mode", "values") != "values":
             return [chunk async for chunk in self.astream(input, config, **options)]
-        return [result async for result in self._call(source, input, config, is_streaming=False)][-1]
+        results = self._call(source, input, config, context=options.get("context"), is_streaming=False)
+        return [result async for result in results][-1]
 
     def astream(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> AsyncIterator[Any]:
         if current_run.get():
@@ -137,7 +141,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                 config = patch_configurable(config, {CONFIG_KEY_RUNTIME: runtime})
             return stream(input, config)
 
-        return self._call(source, input, config, is_streaming=True)
+        return self._call(source, input, config, context=options.get("context"), is_streaming=True)
 
     def astream_events(self, input: Any, config: RunnableConfig | None = None, **options: Any) -> Any:
         if current_run.get():
@@ -154,7 +158,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
                     if not (is_start and run.has_replayed_chunks):
                         yield event
 
-        return self._call(source, input, config, is_streaming=True)
+        return self._call(source, input, config, context=options.get("context"), is_streaming=True)
 
     async def abulk_update_state(self, config: RunnableConfig, supersteps: Any) -> RunnableConfig:
         update = super().abulk_update_state
@@ -222,21 +226,21 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             return Change([*kept.rows, *turn, run_marker(run_id)], is_reset=True)
 
         await adapter.refuse_interruptions()
-        shown = _without_message_ids(to_plain(input, converts_keys=True, unknown=lambda each: type(each).__name__))
-        run_id = await change("langgraph input", thread_id, shown, take)
+        run_id = await change("langgraph input", thread_id, plain_input(input), take)
         run = GraphRun(await load(thread_id, is_fresh=False), run_id, saver.serde)
         run.window = window
         if window:
-            run.corrector = window.corrector
+            run.conversation_source = window.source
         elif adapter.has_chat_client:
-            run.corrector = Corrector(adapter, DIALECT)
+            run.conversation_source = ConversationSource()
         return run
 
     async def _call(
-        self, source: Source, input: Any, config: RunnableConfig | None, *, is_streaming: bool
+        self, source: Source, input: Any, config: RunnableConfig | None, *, context: Any, is_streaming: bool
     ) -> AsyncGenerator[Any]:
         """Yield the chunks of a run, and of another one after each round of interrupts."""
         config = self._addressed(config)
+        setup = setup_digest(self.graph_id, ensure_config(self.config, config), context)
         asked_by = ""
         while True:
             run = await self._begin(config, input, asked_by)
@@ -247,7 +251,7 @@ class _Durable(Pregel[Any, Any, Any, Any]):
             elif run.adapter.has_chat_client and not run.thread.latest:  # Otherwise an earlier run has added it.
                 input = with_client_history(run.adapter, input)
             remaining = partial(self._continue, source, run, input, config)
-            async with aclosing(run.follow(remaining, is_streaming=is_streaming)) as chunks:
+            async with aclosing(run.follow(remaining, is_streaming=is_streaming, setup=setup)) as chunks:
                 async for chunk in chunks:
                     yield chunk
             if not self.waits or not run.interrupts:
@@ -380,16 +384,6 @@ def _lift_thread_limit() -> None:
     if loop not in _unlimited_loops:
         _unlimited_loops.add(loop)
         loop.set_default_executor(ThreadPoolExecutor(sys.maxsize, "node"))
-
-
-def _without_message_ids(value: Any) -> Any:
-    """Leave out the ids that LangChain generates for new messages, which differ in every attempt."""
-    if isinstance(value, list):
-        return [_without_message_ids(each) for each in value]
-    if isinstance(value, dict):
-        is_message = "content" in value and "type" in value
-        return {key: _without_message_ids(each) for key, each in value.items() if not (is_message and key == "id")}
-    return value
 
 
 def _durably(options: dict[str, Any]) -> dict[str, Any]:

@@ -25,7 +25,8 @@ async def with_thread_input(adapter: Adapter, input: Any) -> Any:
     said, files = await adapter.thread_input(takes_documents=True)
     if not said and not files:
         return input
-    return input | {"messages": [*earlier, *map(AIMessage, said), _with_files(last, files)]}
+    unasked = [HumanMessage(each.text) if each.role == "user" else AIMessage(each.text) for each in said]
+    return input | {"messages": [*earlier, *unasked, _with_files(last, files)]}
 
 
 def with_client_history(adapter: Adapter, input: Any) -> Any:

@@ -1,22 +1,23 @@
-"""Keep a long conversation from failing the calls of LangChain's chat models. These wrap `BaseChatModel`'s methods.
+"""Keep a conversation from failing the calls of LangChain's chat models. These wrap `BaseChatModel`'s methods.
 
-They change only what is sent, and not the graph's state. Without a thread or a chat client they do nothing.
+They change only what is sent, and not the graph's state. Outside a durable graph they do nothing.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from typing import Any
 
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
+from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, ToolMessage
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.history import valid_arguments, valid_tool_name
 from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
-from worker_agent.integrations.langgraph.run import current_run
+from worker_agent.integrations.langgraph.run import GraphRun, current_run
 from worker_agent.sdk.adapter import block_on
 
 INVALID_CALL = "This tool call was not carried out, because its arguments are not valid JSON."
@@ -25,9 +26,24 @@ INVALID_CALL = "This tool call was not carried out, because its arguments are no
 class _Prompt:
     """The messages of one model call, which are corrected after each refusal."""
 
-    def __init__(self, corrector: Corrector[BaseMessage], messages: Sequence[BaseMessage]) -> None:
-        self._corrector = corrector
+    def __init__(self, run: GraphRun, model: Any, messages: Sequence[BaseMessage]) -> None:
+        name = model._get_ls_params().get("ls_model_name", "")
+        self._corrector = Corrector(run.adapter, DIALECT, model=name, source=run.conversation_source)
         self.messages = _with_valid_calls(messages)
+
+    async def prepare(self) -> None:
+        """Leave out what the model is known to refuse."""
+        self.messages = await self._corrector.before_request(self.messages)
+
+    def prepare_blocking(self) -> None:
+        """See `prepare`. A node that blocks the event loop goes without it."""
+        if self._corrector.knows_refusals:
+            with suppress(InvalidRequest):
+                block_on(self.prepare())
+
+    def accept(self) -> None:
+        """Note that the provider has accepted the messages."""
+        self._corrector.after_success()
 
     async def correct(self, error: Exception) -> bool:
         """Change the messages so that the provider may accept them. Return whether that is possible."""
@@ -44,54 +60,59 @@ class _Prompt:
             return False
 
 
-def _corrector() -> Corrector[BaseMessage] | None:
-    run = current_run.get()
-    return run.corrector if run else None
-
-
 async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
     """Replace `_agenerate_with_cache`. `function` is the original."""
-    corrector = _corrector()
-    if not corrector:
+    run = current_run.get()
+    if not run:
         return await function(model, messages, *args, **options)
-    prompt = _Prompt(corrector, messages)
+    prompt = _Prompt(run, model, messages)
+    await prompt.prepare()
     while True:
         try:
-            return await function(model, prompt.messages, *args, **options)
+            result = await function(model, prompt.messages, *args, **options)
         except Exception as error:
             if not await prompt.correct(error):
                 raise
+        else:
+            prompt.accept()
+            return result
 
 
 def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
     """Replace `_generate_with_cache`. `function` is the original."""
-    corrector = _corrector()
-    if not corrector:
+    run = current_run.get()
+    if not run:
         return function(model, messages, *args, **options)
-    prompt = _Prompt(corrector, messages)
+    prompt = _Prompt(run, model, messages)
+    prompt.prepare_blocking()
     while True:
         try:
-            return function(model, prompt.messages, *args, **options)
+            result = function(model, prompt.messages, *args, **options)
         except Exception as error:
             if not prompt.correct_blocking(error):
                 raise
+        else:
+            prompt.accept()
+            return result
 
 
 def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
     """Replace `astream`. `function` is the original."""
-    corrector = _corrector()
-    if not corrector:
+    run = current_run.get()
+    if not run:
         return function(model, input, *args, **options)
-    prompt = _Prompt(corrector, model._convert_input(input).to_messages())
+    prompt = _Prompt(run, model, model._convert_input(input).to_messages())
 
     async def chunks() -> AsyncIterator[Any]:
+        await prompt.prepare()
         has_begun = False
         while True:
             try:
                 async with aclosing(function(model, prompt.messages, *args, **options)) as stream:
                     async for chunk in stream:
-                        has_begun = has_begun or bool(chunk.content)
+                        has_begun = has_begun or _has_output(chunk)
                         yield chunk
+                prompt.accept()
                 return
             except Exception as error:
                 if has_begun or not await prompt.correct(error):
@@ -102,25 +123,34 @@ def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **
 
 def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
     """Replace `stream`. `function` is the original."""
-    corrector = _corrector()
-    if not corrector:
+    run = current_run.get()
+    if not run:
         return function(model, input, *args, **options)
-    prompt = _Prompt(corrector, model._convert_input(input).to_messages())
+    prompt = _Prompt(run, model, model._convert_input(input).to_messages())
 
     def chunks() -> Iterator[Any]:
+        prompt.prepare_blocking()
         has_begun = False
         while True:
             try:
                 with closing(function(model, prompt.messages, *args, **options)) as stream:
                     for chunk in stream:
-                        has_begun = has_begun or bool(chunk.content)
+                        has_begun = has_begun or _has_output(chunk)
                         yield chunk
+                prompt.accept()
                 return
             except Exception as error:
                 if has_begun or not prompt.correct_blocking(error):
                     raise
 
     return chunks()
+
+
+def _has_output(chunk: BaseMessage) -> bool:
+    """Return whether a chunk has part of a reply. The chunks of a tool call may have no content."""
+    if isinstance(chunk, AIMessageChunk) and chunk.tool_call_chunks:
+        return True
+    return bool(chunk.content)
 
 
 def _with_valid_calls(messages: Sequence[BaseMessage]) -> list[BaseMessage]:

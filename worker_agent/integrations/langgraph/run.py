@@ -28,15 +28,15 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import Suspended
-from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.integrations.langgraph.edges import Edges
 from worker_agent.integrations.langgraph.pieces import Ref
 from worker_agent.integrations.langgraph.storage import Stored, current_adapter
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, run_end, unpack
 from worker_agent.integrations.langgraph.transcript import CALL_KEY, ThreadEventBuilder
-from worker_agent.runtime.replay.agent_calls import UNKNOWN_REQUEST
 from worker_agent.runtime.replay.failures import restore_failure, store_failure
 from worker_agent.runtime.replay.matching import now_ms
 from worker_agent.runtime.replay.scopes import step_hint
@@ -99,7 +99,7 @@ class GraphRun:
         self.transcript: ThreadEventBuilder | None = None
         self.window: ThreadWindow[BaseMessage] | None = None
         """Set in a turn of a thread."""
-        self.corrector: Corrector[BaseMessage] | None = None
+        self.conversation_source: ConversationSource | None = None
         """Set there too, and for a chat client."""
         self.is_atomic = False
         """Whether the run cannot be continued half-way, so that all its rows are noted with its end."""
@@ -150,15 +150,21 @@ class GraphRun:
 
     # The handler's side
 
-    async def follow(self, source: Callable[[], AsyncGenerator[Any]], *, is_streaming: bool) -> AsyncGenerator[Any]:
-        """Yield the noted chunks, and then those of `source`, which is called only if the run is unfinished."""
+    async def follow(
+        self, source: Callable[[], AsyncGenerator[Any]], *, is_streaming: bool, setup: str = ""
+    ) -> AsyncGenerator[Any]:
+        """Yield the noted chunks, and then those of `source`, which is called only if the run is unfinished.
+
+        Args:
+            setup: From `setup_digest`, if the run executes nodes.
+        """
         self._is_streaming = is_streaming
         for _, ref in await self._read_notes():
             self.has_replayed_chunks = True
             yield _restore_types(self.load(Ref(*ref)))
 
         produce = partial(self._produce, source)
-        step = self.adapter.step(f"langgraph run {self.id[:8]}", self.id, produce, role="tool", request=UNKNOWN_REQUEST)
+        step = self.adapter.step(f"langgraph run {self.id[:8]}", self.id, produce, role="tool", request=setup)
         producer = asyncio.create_task(step)
         producer.add_done_callback(lambda _: self._queue.put_nowait(None))
         try:
@@ -405,7 +411,7 @@ class GraphRun:
                 self._version = entry.version
 
         self._writing = asyncio.create_task(write())
-        await asyncio.shield(self._writing)
+        await shield(self._writing)
 
 
 def run_marker(run_id: str) -> Row:

@@ -21,10 +21,11 @@ from pydantic_core import to_jsonable_python
 from coordinator.features.threads.history import valid_arguments
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
+from worker_agent.integrations.common.refusals import Corrector
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
-from worker_agent.integrations.openai_agents.session import results_of
+from worker_agent.integrations.openai_agents.session import DIALECT, results_of
 from worker_agent.runtime.replay.identity import digest
-from worker_agent.sdk.adapter import ToolCall
+from worker_agent.sdk.adapter import Adapter, ToolCall
 
 _LOCAL_TOOLS = (agents.ComputerTool, agents.LocalShellTool, agents.ApplyPatchTool, agents.CustomTool)
 _USAGE = TypeAdapter(agents.Usage)
@@ -120,15 +121,24 @@ class _StepModel(Model):
         if isinstance(input, str):
             return await call(input)
         items = [_valid_call(each) if each.get("type") == "function_call" else each for each in input]
-        corrector = self._run.corrector if self._is_main else None
+        corrector = Corrector(
+            Adapter(self._run.ctx),
+            DIALECT,
+            model=str(getattr(self._model, "model", "")),
+            source=self._run.source if self._is_main else None,
+        )
+        items = await corrector.before_request(items)
         while True:
             try:
-                return await call(items)
+                result = await call(items)
             except Exception as error:
-                corrected = await corrector.after_refusal(items, error) if corrector else None
+                corrected = await corrector.after_refusal(items, error)
                 if not corrected:
                     raise
                 items = corrected
+            else:
+                corrector.after_success()
+                return result
 
     async def _step(self, name: str, call: Callable[[], Awaitable[Any]], *, place: object, request: str) -> Any:
         """Run a model's step. It also records what hooks have done to the context, which may differ in a replay."""

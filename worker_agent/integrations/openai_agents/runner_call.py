@@ -14,7 +14,7 @@ from agents import Agent, RunConfig
 
 from worker_agent.integrations.common import snapshot
 from worker_agent.integrations.common.history import Json, TurnLog
-from worker_agent.integrations.common.refusals import Corrector
+from worker_agent.integrations.common.refusals import ConversationSource
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context
@@ -33,7 +33,7 @@ class RunnerCall:
     token: str = ""
     """Identifies the run's steps. See common/steps.py."""
     turn: TurnLog | None = None
-    corrector: Corrector[Json] | None = None
+    source: ConversationSource | None = None
     """Set if its session has the history of a thread or of a chat client."""
     added: list[Json] = field(default_factory=list)
     """The items that the SDK has given to the session in this turn."""

@@ -164,7 +164,7 @@ class StreamedRun:
         else:
             said = []
             files = adapter.client_files()
-        earlier = [{"role": "assistant", "content": each} for each in said] if session else []
+        earlier = [{"role": each.role, "content": each.text} for each in said] if session else []
         # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
         sent = [with_files(self._input, files)] if files and isinstance(self._input, str) else items
         return _Opening([*earlier, *sent], [*earlier, *items], session)

@@ -30,7 +30,7 @@ class StateSession(agents.SessionABC):
 
     def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
         self.session_id = digest([ctx.user, key])
-        self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls, _DIALECT))
+        self._log = MessageLog(ctx, key, Format("call_id", "output", _answer_calls, DIALECT))
         self._resume = resume
         self._run: RunnerCall | None = None
         self._stored: list[Any] = []
@@ -68,7 +68,7 @@ class StateSession(agents.SessionABC):
         self._run = current
         conversation = await self._log.read()
         self._stored = conversation.messages
-        current.corrector = conversation.corrector
+        current.source = conversation.source
         current.turn = TurnLog(self._log, digest(items), base=conversation.state)
         if self._resume:
             carried = _CarriedState(current, agent, conversation.state)
@@ -161,10 +161,19 @@ def _edit_content(item: Json, edit: Callable[[Any], Any]) -> Json:
     return item | {field: edit(item[field])}
 
 
-_DIALECT = Dialect[Json](
+def _without_reasoning(item: Json) -> Json | None:
+    is_kept = item.get("role") == "assistant" or "call_id" in item  # The calls of hosted tools have no such id.
+    return {key: value for key, value in item.items() if key != "id"} if is_kept else None
+
+
+DIALECT = Dialect[Json](
     user_message=lambda text: {"role": "user", "content": text},
+    assistant_message=lambda text: {"role": "assistant", "content": text},
     from_client=_from_client,
     role=_role,
     contents=lambda item: [item[field] for field in ("content", "output", "arguments") if field in item],
     edit_content=_edit_content,
+    without_text=lambda item: None if item.get("role") == "assistant" else item,
+    has_reasoning=lambda item: item.get("type") == "reasoning",
+    without_reasoning=_without_reasoning,
 )

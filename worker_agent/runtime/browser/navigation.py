@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -43,6 +44,25 @@ async def block_files(browser: Browser) -> None:
 
     devtools.on("Fetch.requestPaused", refuse)
     await devtools.send("Fetch.enable", {"patterns": [{"urlPattern": "file:*"}]})
+
+
+async def block_types(page: Page, types: Collection[str]) -> None:
+    """Fail a page's requests for these resource types.
+
+    `page.route` would turn off the HTTP cache and send every request through Python.
+    """
+    if not types:
+        return
+    devtools = await page.context.new_cdp_session(page)
+
+    async def refuse(event: dict[str, Any]) -> None:
+        with contextlib.suppress(Exception):  # The page may have closed.
+            await devtools.send(
+                "Fetch.failRequest", {"requestId": event["requestId"], "errorReason": "BlockedByClient"}
+            )
+
+    devtools.on("Fetch.requestPaused", refuse)
+    await devtools.send("Fetch.enable", {"patterns": [{"resourceType": each.title()} for each in types]})
 
 
 class GuardedPage:

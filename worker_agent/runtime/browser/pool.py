@@ -12,19 +12,23 @@ import contextvars
 import logging
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
-from worker_agent.runtime.browser.navigation import GuardedPage
+from coordinator.common.runtime.shielding import shield
 from worker_agent.runtime.browser.process import BrowserProcess
 from worker_agent.runtime.browser.sessions import Sessions
+from worker_agent.runtime.browser.tabs import Tab
 from worker_agent.runtime.resources import SdkSettings
 from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.policy import EgressPolicy
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
+
+T = TypeVar("T")
+_Lender = Callable[[Sessions], contextlib.AbstractAsyncContextManager[T]]
 
 OPEN_ATTEMPTS_MAX = 3
 
@@ -60,7 +64,7 @@ class BrowserPool:
     async def start(self) -> None:
         """Launch all browsers now instead of on first use. On failure, close the pool and raise ConfigError."""
         for browser in [self._browser(slot) for slot in range(self.settings.browsers)]:
-            outcome = await asyncio.shield(browser.launched)
+            outcome = await shield(browser.launched)
             if isinstance(outcome, Exception):
                 await self.close()
                 raise outcome
@@ -87,6 +91,22 @@ class BrowserPool:
 
         See `Proxy.charging` for `charge`.
         """
+        async with self._borrow(owner, lambda sessions: sessions.page(owner, block)) as guarded:
+            with guarded.proxy.charging(charge):
+                yield guarded.page
+            guarded.check()
+
+    @contextlib.asynccontextmanager
+    async def tab(
+        self, owner: str, *, name: str, revision: str, charge: Callable[[int], Awaitable[None]]
+    ) -> AsyncIterator[Tab]:
+        """Wait like `page`, and lend an agent's tab. See `Tabs.take`."""
+        async with self._borrow(owner, lambda sessions: sessions.tab(owner, name, revision)) as tab:
+            with tab.proxy.charging(charge):
+                yield tab
+
+    @contextlib.asynccontextmanager
+    async def _borrow(self, owner: str, lender: _Lender[T]) -> AsyncIterator[T]:
         slot = zlib.crc32(owner.encode()) % self.settings.browsers
         for attempts_left in reversed(range(OPEN_ATTEMPTS_MAX)):
             await self._tabs[slot].acquire()
@@ -98,15 +118,13 @@ class BrowserPool:
             browser.pages_total += 1
             if browser.pages_total >= RECYCLE_AFTER_PAGES:
                 self._retire(browser)
-            opened: asyncio.Future[GuardedPage | Exception] = asyncio.get_running_loop().create_future()
+            opened: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
             returned = asyncio.Event()
-            self._spawn(self._lend(browser, owner, block, opened, returned))
+            self._spawn(self._lend(browser, lender, opened=opened, returned=returned))
             try:
-                result = await asyncio.shield(opened)
+                result = await shield(opened)
                 if not isinstance(result, Exception):
-                    with result.proxy.charging(charge):
-                        yield result.page
-                    result.check()
+                    yield result
                     return
             finally:
                 returned.set()
@@ -116,17 +134,17 @@ class BrowserPool:
     async def _lend(
         self,
         browser: _PooledBrowser,
-        owner: str,
-        block: Collection[str],
-        opened: asyncio.Future[GuardedPage | Exception],
+        lender: _Lender[T],
+        *,
+        opened: asyncio.Future[T | Exception],
         returned: asyncio.Event,
     ) -> None:
         """Own a page and its tab. This is a separate task, so that cancelling the caller cannot leak either."""
 
         async def hold(sessions: Sessions) -> None:
             try:
-                async with sessions.page(owner, block) as page:
-                    opened.set_result(page)
+                async with lender(sessions) as lent:
+                    opened.set_result(lent)
                     await returned.wait()
             except Exception as error:
                 self._retire(browser, repr(error))

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
-from worker_agent.runtime.browser.navigation import GuardedPage, proxy_settings
+from coordinator.common.runtime.shielding import shield
+from worker_agent.runtime.browser.navigation import GuardedPage, block_types, proxy_settings
+from worker_agent.runtime.browser.tabs import Tab, Tabs
 from worker_agent.sandbox.network import Network
 from worker_agent.sandbox.proxy import Proxy
 
@@ -49,14 +51,17 @@ class Sessions:
         self._by_owner: dict[str, _Session] = {}
         """Least recently used first."""
         self._unused: _Session | None = self._new_session()
+        self._tabs = Tabs(browser, settings, network)
 
     async def close(self) -> None:
         """Stop the background work. The contexts end with the browser."""
         self._is_closed = True
         await self._tasks.close()
+        await self._tabs.close()
 
     async def forget(self, owner: str) -> None:
         """Close an owner's context. One that is in use gets no more callers, and is closed like any that is idle."""
+        await self._tabs.forget(owner)
         session = self._by_owner.pop(owner, None)
         if session and session.callers:
             self._by_owner = {f"forgotten {id(session)}": session, **self._by_owner}
@@ -78,7 +83,7 @@ class Sessions:
         session.blank_page = None
         async with asyncio.timeout(OPEN_TIMEOUT_S):
             page = await (blank or _new_page(session))
-            await _block(page, block)
+            await block_types(page, block)
         yield session.guards[page]
         session.callers -= 1
         closing: list[Page | BrowserContext] = [page] if session.callers else [*page.context.pages]  # With pop-ups.
@@ -91,15 +96,18 @@ class Sessions:
             for each in closing:
                 await each.close()
 
+    @contextlib.asynccontextmanager
+    async def tab(self, owner: str, name: str, revision: str) -> AsyncIterator[Tab]:
+        """Lend an agent's tab; see `Tabs.take`. After any exception, the browser must be replaced."""
+        async with asyncio.timeout(OPEN_TIMEOUT_S):
+            tab = await self._tabs.take(owner, name, revision)
+        yield tab
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            await self._tabs.put_back(owner, name, tab)
+
     def _new_session(self) -> _Session:
         proxy = Proxy(self._network)
         closed = asyncio.Event()
-
-        async def close_proxy() -> None:
-            try:
-                await closed.wait()
-            finally:
-                await proxy.close()
 
         def guard(page: Page) -> None:
             session.guards[page] = GuardedPage(page, proxy)
@@ -108,7 +116,7 @@ class Sessions:
         async def new_context() -> BrowserContext:
             if self._is_closed:  # A page was returned while the browser was ending.
                 raise asyncio.CancelledError
-            self._tasks.spawn(close_proxy())
+            self._tasks.spawn(proxy.close_when(closed))
             context = await self._browser.new_context(
                 proxy=await proxy_settings(proxy), accept_downloads=self._settings.downloads
             )
@@ -122,23 +130,4 @@ class Sessions:
 
 
 async def _new_page(session: _Session) -> Page:
-    return await (await asyncio.shield(session.context)).new_page()
-
-
-async def _block(page: Page, types: Collection[str]) -> None:
-    """Fail a page's requests for these resource types.
-
-    `page.route` would turn off the HTTP cache and send every request through Python.
-    """
-    if not types:
-        return
-    devtools = await page.context.new_cdp_session(page)
-
-    async def refuse(event: dict[str, Any]) -> None:
-        with contextlib.suppress(Exception):  # The page may have closed.
-            await devtools.send(
-                "Fetch.failRequest", {"requestId": event["requestId"], "errorReason": "BlockedByClient"}
-            )
-
-    devtools.on("Fetch.requestPaused", refuse)
-    await devtools.send("Fetch.enable", {"patterns": [{"resourceType": each.title()} for each in types]})
+    return await (await shield(session.context)).new_page()

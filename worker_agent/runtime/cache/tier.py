@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TypeVar
 
 from coordinator.common.model.clock import Clock
+from coordinator.common.runtime.shielding import shield
 from worker_agent.runtime.cache.encryption import PREFIX_CHARS, Cipher
 from worker_agent.runtime.cache.stores import CacheStore
 
@@ -76,7 +77,7 @@ class Tier:
         self._queued.append(operation)
         self._writer = self._writer or asyncio.create_task(self._drain(), context=contextvars.Context())
         if not behind or len(self._queued) >= QUEUED_WRITES_MAX:
-            await asyncio.shield(self._writer)
+            await shield(self._writer)
 
     async def _drain(self) -> None:
         while self._queued:

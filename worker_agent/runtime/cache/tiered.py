@@ -22,6 +22,7 @@ from cachetools import LRUCache
 
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
+from coordinator.common.runtime.shielding import shield
 from worker_agent.runtime.cache.entry import CachedValue
 from worker_agent.runtime.cache.private import disk_path
 from worker_agent.runtime.cache.stores import DiskStore, PostgresStore, RedisStore
@@ -111,7 +112,7 @@ class TieredCache:
             running = self._loads.get((key, version))
             if running is None:
                 break
-            text = await asyncio.shield(running)  # None if that load has failed.
+            text = await shield(running)  # None if that load has failed.
             if text is not None:
                 self._count("memory")
                 return text

@@ -10,7 +10,7 @@ from typing import Any
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.threads.budget import shorten, text_tokens
 from coordinator.features.threads.history import ARGUMENTS_LEFT_OUT
-from worker_agent.runtime.metering.prompts import ATTACHMENT_TYPES
+from worker_agent.runtime.metering.message_text import ATTACHMENT_TYPES
 
 Message = Mapping[str, Any]
 """A message of the Chat Completions API, such as {"role": "user", "content": "hi"}."""

@@ -28,10 +28,12 @@ from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.errors import Outage
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest, ModelResponse
 from worker_agent.runtime.metering.cutoffs import note_response
+from worker_agent.runtime.metering.message_text import message_text
 from worker_agent.runtime.metering.prices import Prices
-from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, WORD_CHARS_MAX, PromptRecorder, cut, message_text
+from worker_agent.runtime.metering.prompts import LABEL_CHARS_MAX, WORD_CHARS_MAX, PromptRecorder, cut
 from worker_agent.runtime.metering.reservations import holds_reservation, open_reservation
 from worker_agent.runtime.metering.spans import model_span
+from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.requests import Append, JournalEntry, ReportUsage, ReserveTokens, Runtime, SettleTokens
 from worker_agent.runtime.resources import Resources
@@ -84,6 +86,10 @@ class Meter:
     @cached_property
     def _prompts(self) -> PromptRecorder:
         return PromptRecorder(self.resources.settings.llm.recorded_prompt_chars_max)
+
+    def note_history(self, parts: ThreadParts) -> None:
+        """Let the records of later calls refer to a thread, instead of copying the messages that they have from it."""
+        self._prompts.thread_parts = parts
 
     def check(self, request: ModelRequest) -> None:
         """Raise InvalidRequest if the model's name is invalid, or the caller has reserved for the call by hand."""

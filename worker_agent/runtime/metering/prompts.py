@@ -3,6 +3,7 @@
 Each request repeats the whole conversation, so storing it all would grow with the square of its length. A record
 therefore refers to an earlier call of the attempt for the messages that both start with. Of the rest it keeps a bounded
 number: the first, which usually holds the instructions, and the latest. The others are in earlier turns' records.
+Messages that are in the task's thread are not copied at all; see thread_ranges.py.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from typing import Any
 
 from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
 from worker_agent.runtime.metering.call import ModelRequest
+from worker_agent.runtime.metering.message_text import message_text
+from worker_agent.runtime.metering.thread_ranges import ThreadParts
 
 MESSAGES_MAX = 20
 LABEL_CHARS_MAX = 500
 WORD_CHARS_MAX = 40
 """For a role or a finish reason, which a caller or a provider could make any length."""
-ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
 
 
 class PromptRecorder:
@@ -29,14 +31,14 @@ class PromptRecorder:
         self._count = 0
         self._first_calls: dict[int, int] = {}
         """By the hash of some messages, the number of the first call whose prompt started with them."""
+        self.thread_parts: ThreadParts | None = None
+        """The history that the attempt has read last."""
 
     def describe(self, request: ModelRequest) -> tuple[ModelCall, list[int]]:
         """Return the record of a new call without its outcome, and what to `remember` once that is stored."""
         self._count += 1
-        messages = [
-            ModelMessage(role=cut(str(message.get("role")), WORD_CHARS_MAX), text=message_text(message))
-            for message in request.messages
-        ]
+        collapsed = self.thread_parts.collapse(request.messages) if self.thread_parts else request.messages
+        messages = [each if isinstance(each, ModelMessage) else _recorded(each) for each in collapsed]
         prefixes = _prefix_hashes(messages)
         repeated = self._repeated_count(prefixes)
         record = ModelCall(
@@ -77,6 +79,10 @@ class PromptRecorder:
         return kept
 
 
+def _recorded(message: Mapping[str, Any]) -> ModelMessage:
+    return ModelMessage(role=cut(str(message.get("role")), WORD_CHARS_MAX), text=message_text(message))
+
+
 def _prefix_hashes(messages: list[ModelMessage]) -> list[int]:
     """Return a list whose item N is the hash of the first N messages."""
     hashes = [0]
@@ -107,29 +113,6 @@ def cut(text: str, chars_max: int) -> str:
         middle = chars_max // 2
         text = f"{text[:middle]}[... {excess:,} characters ...]{text[middle + excess :]}"
     return text.encode(errors="replace").decode()
-
-
-def message_text(message: Mapping[str, Any]) -> str:
-    """Return the content and the tool calls of a message as lines."""
-    parts: list[object] = []
-    for name in ("content", "tool_calls"):
-        value = message.get(name)
-        parts += value if isinstance(value, list) else [value]
-    return "\n".join(_part_text(part) for part in parts if part)
-
-
-def _part_text(part: object) -> str:
-    match part:
-        case str(text) | {"text": str(text)}:
-            return text
-        case {"function": {"name": name, "arguments": arguments}}:
-            return f"{name}({arguments})"
-        case {"type": "function_call" | "tool_use", "name": name, **rest}:
-            arguments = rest.get("arguments") or json.dumps(rest.get("input"), ensure_ascii=False)
-            return f"{name}({arguments})"
-        case {"type": kind} if kind in ATTACHMENT_TYPES:
-            return f"[{kind}]"
-    return json.dumps(part, ensure_ascii=False)
 
 
 def _parameters_text(parameters: Mapping[str, Any]) -> str:

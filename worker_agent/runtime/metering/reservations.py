@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.quotas.usage import usage_of_total
 from worker_agent.errors import Throttled
 from worker_agent.runtime.replay.calls import Replay
@@ -69,7 +70,7 @@ async def _reserve_once(runtime: Runtime, request: ReserveTokens) -> tuple[str, 
     # A request that has been sent cannot be taken back, so it outlives a cancellation and is released afterwards.
     reserving = asyncio.ensure_future(runtime.call(request))
     try:
-        return await asyncio.shield(reserving)
+        return await shield(reserving)
     except asyncio.CancelledError:
         if reserving.done():
             _release(runtime, reserving)  # At once, because the attempt may be about to end.

@@ -286,6 +286,7 @@ class Replay:
         """Stop the calls of a handler that has ended."""
         self.is_closed = True
         self._values.is_closed = True
+        self.writer.close()
         self.waits.close()
         self.order.stop_timer()
         self.branches.release()
@@ -342,7 +343,7 @@ class Replay:
         is_only_branch = current_caller() is self._scopes.root.owner and not other_tasks
         # A handler that has given up a call before may do so again, and then go on to the entry.
         if is_only_branch and not self.journal.has_cancellations:
-            self._fatal.fail(stale_read(self.journal.stale_key, explain(missing, action)))
+            self._fatal.fail(stale_read(self.journal.stale_key, explain(missing, action).summary))
 
     def _pause(self, missing: CallRecord, action: Action) -> None:
         """End an attempt whose handler has not made the call that the journal has next. It may only be slow."""

@@ -8,11 +8,14 @@ changes the executor commits with the result.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from worker_agent.errors import NonDeterministic, Released, StaleRead
+from worker_agent.runtime.replay.differences import stale_read
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
+from worker_agent.runtime.replay.identity import digest
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order, settle
 from worker_agent.runtime.replay.outlines import OutlineChecker, outline
@@ -23,6 +26,18 @@ from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.requests import Changes, ReadState, Runtime
 from worker_agent.runtime.values.blobs import is_same_value, store_changes
+
+
+class _ReadInStep(NamedTuple):
+    """The last read of a key inside any step."""
+
+    step_name: str
+    value_digest: str
+    commits_passed: int
+
+
+def _read_in_step_name(key: str) -> str:
+    return f"read {digest(key)}"
 
 
 class Commits:
@@ -47,6 +62,8 @@ class Commits:
         self.passed = 0
         """The number of commit points that this attempt has made or replayed."""
         self.seen = SeenValues()
+        self._last_commits: dict[str, int] = {}
+        """For each key that the task has written, the number of the last commit point that did, from 1."""
         self._outlines = OutlineChecker()
         self._runtime = runtime
         self._requests = requests
@@ -141,6 +158,7 @@ class Commits:
 
     def _pass_commit_point(self, uncommitted: Changes) -> None:
         self.seen.pass_commit(self.changes.writes)
+        self._last_commits |= dict.fromkeys(self.changes.writes, self.passed + 1)
         self.changes = uncommitted
         self.passed += 1
         self._mute_logs(self.is_behind)
@@ -165,7 +183,41 @@ class Commits:
                 problem = f"state key {read.key!r} changed while the task was waiting"
                 self._fatal.fail(StaleRead(f"{problem}; read it again after the wait"))
             await self.read_again(read.key)
-        return bool(unverified)
+        skipped = self._skipped_reads() if self._journal.values else {}  # Most turns record no value.
+        for key, read_in_step in skipped.items():
+            await self._verify_read_in_step(key, read_in_step)
+        return bool(unverified or skipped)
+
+    def note_read_in_step(self, key: str, text: str | None, *, step_name: str) -> None:
+        """Record a digest of what a step has read.
+
+        The read itself is discarded once the step has finished, but the handler may write the step's result back.
+        """
+        read = _ReadInStep(step_name, digest(text), self.passed)
+        if read != self._last_read_in_step(key):
+            self._values.remember(_read_in_step_name(key), read)
+
+    def _last_read_in_step(self, key: str) -> _ReadInStep | None:
+        record = self._journal.values.get(_read_in_step_name(key))
+        return _ReadInStep(*json.loads(record.value)) if record else None
+
+    def _skipped_reads(self) -> dict[str, _ReadInStep]:
+        """Return the reads of written keys that only a step of an earlier attempt has made."""
+        skipped = {}
+        for key in self.changes.writes:
+            read = None if self.seen.has(key) else self._last_read_in_step(key)
+            # If the task has committed that key since, the read was verified then.
+            if read and read.commits_passed >= self._last_commits.get(key, 0):
+                skipped[key] = read
+        return skipped
+
+    async def _verify_read_in_step(self, key: str, read: _ReadInStep) -> None:
+        current_text = await self._requests.call(ReadState(key))
+        if digest(current_text) != read.value_digest:
+            cause = f"step {read.step_name!r} has already read the old value"
+            advice = "read the key in the handler, after any wait, and compute its new value there"
+            self._fatal.fail(stale_read(key, cause, advice))
+        self.seen.add(key, current_text, is_replayed=False)
 
     async def read_again(self, key: str) -> NoReturn:
         """End the attempt, so that the next one reads a key anew."""

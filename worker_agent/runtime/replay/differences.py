@@ -81,9 +81,9 @@ def after_conflict(difference: Difference) -> Difference:
     )
 
 
-def stale_read(key: str, difference: Difference) -> StaleRead:
+def stale_read(key: str, cause: str, advice: str = _CONFLICT_ADVICE) -> StaleRead:
     """Return the error of a task that certainly cannot go on with the new value of a state key."""
-    return StaleRead(f"another writer changed state key {key!r}, and {difference.summary}; {_CONFLICT_ADVICE}")
+    return StaleRead(f"another writer changed state key {key!r}, and {cause}; {advice}")
 
 
 def _changed_inputs(missing: CallRecord, action: Action) -> tuple[str, ...]:

@@ -35,7 +35,8 @@ class Emitter:
         self._scopes.check()
         if self.before_emit:
             await self.before_emit()
-        index = self._output.emit(self._scopes.output_position(), self._scopes.current().step, value)
+        step = self._scopes.current().step
+        index = self._output.emit(self._scopes.output_position(), step, value)
         self._add_to_steps([index])
 
         self._lazy_chars += len(value) + ENTRY_OVERHEAD_CHARS
@@ -43,7 +44,12 @@ class Emitter:
         if not is_lazy:
             self._lazy_chars = 0
         if not self._order.is_replaying:
-            await self._writer.flush_output(is_lazy=is_lazy)
+            # What a replay has left unsent can have any size.
+            is_alone = len(self._output.unsent) == self._writer.held_count + 1
+            if is_lazy and is_alone:
+                self._writer.stream_output(step, is_text=value.startswith('"'))
+            else:
+                await self._writer.flush_output()
         # Send it now, even if the handler goes on to compute. A replay yields too, to keep the same order.
         await asyncio.sleep(0)
 

@@ -18,6 +18,7 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
+from coordinator.features.tasks.json_budget import OverBudget, limited
 from coordinator.features.tasks.payloads import to_plain
 from worker_agent.runtime.replay.records import Role
 
@@ -28,6 +29,11 @@ _LOCAL_MARK = "<"
 """The qualified name of a lambda or a local function contains this, as in "handler.<locals>.send"."""
 FUNCTION_INPUT = "its function"
 """How `differing_inputs` names a step's function, or the source of a closure."""
+VARIABLES_INPUT = "its variables"
+"""The key in `CallRecord.inputs` of `fingerprint_variables`. It is compared only after a conflict on a state key,
+because a deployment may change such a variable harmlessly, as with a prompt or an API key."""
+_VARIABLE_ITEMS_MAX = 100_000
+"""A larger variable, such as a search index, counts only with its type. Every step would have to convert it."""
 _FUNCTION = "()"
 """The key of a step's function in `CallIdentity.inputs`."""
 _POSITIONS = [f"#{number}" for number in range(1, 13)]
@@ -78,13 +84,15 @@ def digest(value: object) -> str:
 
 
 def fingerprint(value: object) -> str:
-    """Return a short hash of a JSON value, for `CallIdentity.inputs`. A collision only makes a message less exact."""
+    """Return a short hash of a JSON value, for `CallIdentity.inputs`. Two collide once in 16 million times."""
     return digest(value)[:6]
 
 
 def differing_inputs(recorded: Mapping[str, str], identity: CallIdentity) -> tuple[str, ...]:
     """Return the names of the inputs that a call has changed, added or left out, compared with a recorded one."""
     keys = [key for key in {**identity.inputs, **recorded} if identity.inputs.get(key) != recorded.get(key)]
+    if VARIABLES_INPUT in keys:
+        keys.remove(VARIABLES_INPUT)
     names = {_FUNCTION: FUNCTION_INPUT} | _positional_names(identity.function)
     # An argument that is now passed by keyword has two keys, and one name.
     return tuple(dict.fromkeys(names.get(key, key) for key in keys))
@@ -138,6 +146,32 @@ def identify(name: str, function: Callable[..., Any], args: Sequence[Any], kwarg
         inputs=fingerprints,
         function=function,
     )
+
+
+def fingerprint_variables(function: FunctionType) -> str:
+    """Return a fingerprint of the variables that a closure uses, including those of the closures among them."""
+    # A decorator's variables, such as a rate limiter's, are its own business.
+    functions = [inspect.unwrap(function)]
+    described = []
+    for each in functions:  # The list grows meanwhile.
+        for cell in getattr(each, "__closure__", None) or ():
+            try:
+                value = cell.cell_contents
+            except ValueError:  # The variable has no value yet.
+                continue
+            if not isinstance(value, FunctionType):
+                described.append(_describe_variable(value))
+            elif inspect.unwrap(value) not in functions:
+                functions.append(inspect.unwrap(value))
+    return fingerprint(described)
+
+
+def _describe_variable(value: object) -> Any:
+    try:
+        with limited(_VARIABLE_ITEMS_MAX):
+            return _Inputs().describe(value)
+    except (Exception, OverBudget):  # The author has not passed it to us, so nothing about it may fail the step.
+        return _name(value)
 
 
 class _Inputs:

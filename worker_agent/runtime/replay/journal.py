@@ -19,7 +19,7 @@ from worker_agent.runtime.replay.records import (
     to_entry,
 )
 from worker_agent.runtime.replay.retries import Revision, forget_failures
-from worker_agent.runtime.requests import JournalEntry
+from worker_agent.runtime.requests import EntryKind, JournalEntry
 
 _UNCHANGED = "0"
 """Stored in place of a read's value if the previous read with that name had the same value."""
@@ -125,13 +125,11 @@ class Journal:
         self.add(record)
         return record
 
-    def discard_inside(self, path: str) -> None:
+    def discard_inside(self, path: str, *, kinds: Sequence[EntryKind] = ("read", "value")) -> None:
         """Leave out the unsent reads and values inside a step that has finished, because no replay enters it."""
         if self.unsent:
             prefix = f"{path}/"
-            self.unsent = [
-                each for each in self.unsent if not (each.kind in ("read", "value") and each.path.startswith(prefix))
-            ]
+            self.unsent = [each for each in self.unsent if not (each.kind in kinds and each.path.startswith(prefix))]
 
     def discard_for_result(self) -> None:
         """Leave out all unsent reads and values, because no replay follows a handler that has returned."""
@@ -156,12 +154,15 @@ def _apply_revision(entry: CallRecord, records: dict[int, CallRecord], since_com
     stale_key = entry.name
     if stale_key:
         has_read_key = False
+        reading_steps: set[str] = set()
         for record in since_commit:
             if record.kind == "read" and record.name == stale_key:
                 revision.dropped.append(record.number)
                 has_read_key = True
+                reading_steps.update(enclosing_steps(record.path))
             elif has_read_key:
                 record.stale_key = stale_key
+                record.has_read_stale_key |= record.path in reading_steps
             # Its request may contain the old value, and the replay then makes another call in its place.
             if record.role == "model" and has_read_key:
                 revision.released.append(record.number)

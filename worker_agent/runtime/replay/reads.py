@@ -58,6 +58,8 @@ class Reads:
         if question is None:
             # Only a call that has run gets a number.
             self._commits.seen.add(key, text, is_replayed=not call.number)
+            if scope.step:
+                self._commits.note_read_in_step(key, text, step_name=scope.name)
         return text
 
 

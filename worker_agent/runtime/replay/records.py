@@ -110,6 +110,8 @@ class CallRecord:
     """Whether a revision has put it in doubt, and no identical call has confirmed it since. Only revisions store it."""
     stale_key: str = ""
     """A state key that was read before it ended, and that another writer has changed since. Likewise."""
+    has_read_stale_key: bool = False
+    """Whether it is a step that has read that key itself. Likewise."""
     accepted: Sequence[AcceptedRequest] = ()
     """The other requests that it answers. Likewise."""
 

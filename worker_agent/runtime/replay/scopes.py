@@ -27,6 +27,9 @@ from worker_agent.runtime.replay.timeouts import is_inside_timeout
 
 acts_for_handler = ContextVar("acts_for_handler", default=False)
 """Whether an adapter lets the current code wait and commit as if it ran in the handler's own asyncio task."""
+branch_name = ContextVar("branch_name", default="")
+"""Set by an adapter around a tool that runs in an asyncio task of its own. It is the same in every attempt, so it tells
+the tool's opaque calls, such as `ctx.now()`, from those of the handler and of other tools."""
 step_hint = ContextVar("step_hint", default="")
 """Appended to errors about what a step must not do. An adapter sets it, because a tool's author has written no step."""
 

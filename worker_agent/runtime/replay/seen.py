@@ -38,6 +38,10 @@ class SeenValues:
             if is_replayed:
                 self._replayed.add(key)
 
+    def has(self, key: str) -> bool:
+        """Return whether this attempt has read a key."""
+        return key in self.since_commit or key in self._before_commit
+
     def pass_commit(self, writes: Texts) -> None:
         """Move past a commit point that has these writes."""
         self._before_commit |= self.since_commit

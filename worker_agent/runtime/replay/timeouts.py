@@ -50,20 +50,30 @@ def track_timeouts() -> None:
 
 
 def _track_wait_for() -> None:
-    """Count `asyncio.wait_for` as a block. From Python 3.12 on, it is one."""
+    """Count `asyncio.wait_for` as a block, and keep it from losing a cancellation. Python 3.12 does both itself."""
     wait_for = asyncio.wait_for
 
     @wraps(wait_for)
     async def wait_for_tracked(fut: Any, timeout: float | None) -> Any:  # noqa: ASYNC109 - The names are asyncio's.
         blocks = open_timeouts.get()
-        if blocks is None:
+        task = asyncio.current_task()
+        if blocks is None or task is None or timeout is None:
             return await wait_for(fut, timeout)
+        cancellations = task.cancelling()
         block = asyncio.timeout(timeout)  # It is never entered, and only holds the deadline.
-        blocks[block] = asyncio.current_task()
+        blocks[block] = task
         try:
-            return await wait_for(fut, timeout)
+            result = await wait_for(fut, timeout)
+        except Exception as error:
+            if task.cancelling() > cancellations:
+                raise asyncio.CancelledError from error
+            raise
         finally:
             del blocks[block]
+        # It has dropped a cancellation that arrived together with the outcome, so a stopped turn would run on.
+        if task.cancelling() > cancellations:
+            raise asyncio.CancelledError
+        return result
 
     vars(asyncio)["wait_for"] = wait_for_tracked
 

@@ -2,6 +2,8 @@
 
 The invariant: they reach the worker in the order in which they were added, so the stored journal is always a prefix of
 what has happened. An entry, and whatever belongs to it in logs and threads, goes into one atomic write.
+
+A busy process holds streamed output back for a moment (../pacing.py). It leaves with the next write at the latest.
 """
 
 from __future__ import annotations
@@ -12,7 +14,9 @@ from typing import Any
 
 import msgspec
 
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.transfer import store_value
+from worker_agent.runtime.pacing import StreamPace, stream_pace
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output
 from worker_agent.runtime.replay.records import CallRecord
@@ -47,6 +51,8 @@ class JournalWriter:
         """The cluster's time when a step was last allowed to start."""
         self.may_start_until_s = 0.0
         """Until when a step may start without asking, on the loop's clock. See `LEASE_CHECK_S`."""
+        self.held_count = 0
+        """How many of the unsent outputs `stream_output` is holding back."""
         self._runtime = runtime
         self._journal = journal
         self._output = output
@@ -56,6 +62,13 @@ class JournalWriter:
         """The reply to the last write that was not lazy."""
         self._is_awaited = False
         """Whether anybody waits for an unsent entry to be durable. Whoever sends it must then not do so lazily."""
+        self._pace: StreamPace | None = None
+        self._replies: set[tuple[str, bool]] = set()
+        """The arguments of `stream_output` since the last entry."""
+        self._streamed_s = 0.0
+        """When it last sent output lazily, on the loop's clock."""
+        self._output_timer: asyncio.TimerHandle | None = None
+        """Set while output is held back."""
 
     async def flush(self, *, is_lazy: bool = False) -> None:
         """Write everything. Unless it is lazy, wait until it is durable. It always waits for earlier writes."""
@@ -71,7 +84,7 @@ class JournalWriter:
         if self._last_write.done():
             self._last_write.result()  # Raises its error, if it had one.
             return
-        reply = await asyncio.shield(self._last_write)
+        reply = await shield(self._last_write)
         now_s = self._loop.time()
         if isinstance(reply, int) and now_s < sent_s + APPEND_REPLY_S_MAX:
             self.now_ms = reply
@@ -81,19 +94,58 @@ class JournalWriter:
     def _end_permission(self) -> None:
         self.may_start_until_s = 0.0
 
-    async def flush_output(self, *, is_lazy: bool = False) -> None:
-        """Write only the output. Unless it is lazy, wait while too much of it is unstored."""
+    async def flush_output(self) -> None:
+        """Write only the output, and wait while too much of it is unstored."""
+        entries = self._take_output()
+        if entries:
+            appends = _split([_Unsent(each) for each in entries], is_lazy=False)
+            await shield(self._call(appends))
+
+    def stream_output(self, step: str, *, is_text: bool) -> None:
+        """Write a new value soon, without waiting.
+
+        A step's first text leaves at once, and so does its first other value, such as reasoning.
+        """
+        if (step, is_text) not in self._replies:
+            self._replies.add((step, is_text))
+            self._send_output(starts_reply=True)
+            return
+        now_s = self._loop.time()
+        if self._pace is None:
+            self._pace = stream_pace()
+        self._pace.count(id(self), now_s)
+        self.held_count += 1
+        if self._output_timer:
+            return
+        delay_s = self._streamed_s + self._pace.interval_s(now_s) - now_s
+        if delay_s > 0:
+            self._output_timer = self._loop.call_later(delay_s, self._send_output)
+        else:
+            self._send_output()
+
+    def close(self) -> None:
+        """Send the output that is held back, because the handler has ended."""
+        if self._output_timer:
+            self._send_output()
+
+    def _send_output(self, *, starts_reply: bool = False) -> None:
+        entries = self._take_output()
+        if entries:
+            self._streamed_s = self._loop.time()
+            self._call([Append(entries, is_lazy=True, starts_reply=starts_reply)])
+
+    def _take_output(self) -> list[JournalEntry]:
+        if self._output_timer:
+            self._output_timer.cancel()
+            self._output_timer = None
         entries = self._output.unsent
         self._output.unsent = []
-        if is_lazy and len(entries) == 1:
-            self._call([Append(entries, is_lazy=True)])
-        elif entries:
-            appends = _split([_Unsent(each) for each in entries], is_lazy=False)
-            await asyncio.shield(self._call(appends))
+        self.held_count = 0
+        return entries
 
     def discard_output(self) -> None:
         """Forget the unsent output. Only an attempt that is about to end may do so."""
-        self._output.unsent = []
+        self._take_output()
 
     async def store_large(self) -> bool:
         """Upload an unsent read or value that is too large for the journal. Return whether there was one."""
@@ -107,11 +159,11 @@ class JournalWriter:
     def send(self, changes: Changes | None = None) -> None:
         """Send everything at once. With changes, the last entry is their commit point."""
         # Output goes first, because the entry of a step refers to it.
-        unsent = [_Unsent(each) for each in self._output.unsent]
+        unsent = [_Unsent(each) for each in self._take_output()]
         unsent += [_Unsent(self._journal.to_entry(each), each) for each in self._journal.unsent]
         is_lazy = changes is None and not self._is_awaited
-        self._output.unsent = []
         self._journal.unsent = []
+        self._replies.clear()
         self._is_awaited = False
 
         appends = _split(unsent, is_lazy=is_lazy)

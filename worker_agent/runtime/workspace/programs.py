@@ -12,6 +12,7 @@ from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import WorkspaceTooLarge
 from worker_agent.runtime.requests import FreezeSandbox, Runtime, StartSandbox, StopSandbox, UseNetwork
 from worker_agent.runtime.workspace.tree import Limits
@@ -64,7 +65,7 @@ class Programs:
             self._connecting = asyncio.create_task(client.connect(self.path, self._start_sandbox))
         self._client = self._client or DirectClient(self.path)
         if self._connecting:
-            await asyncio.shield(self._connecting)
+            await shield(self._connecting)
         self.check_open()
         return self._client
 

@@ -23,8 +23,6 @@ class Hold:
     """The hold of a restored cluster. While it is on, no task starts and the owners fire no timer."""
 
     is_on: bool = False
-    ended_ms: int = 0
-    """When this worker saw it end, or 0."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -88,6 +88,12 @@ class TaskCounts:
             else:
                 add_count(self.busy_by_user, entry.user, -1)
 
+    def on_promoted(self, entry: QueueEntry, priority: Priority) -> None:
+        """Count a task in memory that is about to leave `entry.priority` for another class."""
+        assert entry.phase is not None
+        self.in_memory[PhaseKey(entry.priority, entry.stage, entry.phase)] -= 1
+        self.in_memory[PhaseKey(priority, entry.stage, entry.phase)] += 1
+
     def set_idle(self, entry: QueueEntry, is_idle: bool) -> None:
         """Count a running task that has given up its slot for a wait, or has taken it again."""
         if entry.is_resident or is_idle == (entry in self._idle):

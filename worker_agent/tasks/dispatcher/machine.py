@@ -48,6 +48,8 @@ class Dispatcher:
         # The stage that an item's leaving unblocks may be in any pool.
         self.pipelines = PipelineBuffers(self.others, on_room=self._refill_all)
         self.hold = Hold()
+        self.ttls_restarted_ms = 0
+        """When every time to live last started again: at the end of a hold, or a forward step of the clock."""
         self._context = PoolContext(
             worker_id=worker_id,
             clock=clock,
@@ -91,7 +93,7 @@ class Dispatcher:
     def set_on_hold(self, is_on_hold: bool) -> None:
         """Follow the hold of a restored cluster."""
         if self.hold.is_on and not is_on_hold:
-            self.hold.ended_ms = self.clock.wall_ms()
+            self.ttls_restarted_ms = self.clock.wall_ms()
             self._refill_all()
         self.hold.is_on = is_on_hold
 

@@ -15,7 +15,7 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import RETRIED_OUTCOMES
+from coordinator.features.tasks.model import RETRIED_OUTCOMES, Priority
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import Admission
@@ -116,6 +116,14 @@ class Pool:
         elif phase is None and entry.has_run:
             self.obstacles.remove(entry)
         self.needs_fill = True
+
+    def promote(self, entry: QueueEntry, priority: Priority) -> None:
+        """Dispatch a READY or SERIAL task in a more urgent class. Its record and its queue's size limit stay."""
+        phase = entry.phase
+        self.move(entry, Phase.SERIAL)  # It leaves the lane of its old class.
+        self.counts.on_promoted(entry, priority)
+        entry.priority = priority
+        self.move(entry, phase)
 
     def track(self, entry: QueueEntry, task: Task) -> None:
         """Update `obstacles` for a task that has run before. Resume a paused task on any untried app version."""

@@ -79,6 +79,10 @@ class Routing:
         """Return the app versions on which a task could run."""
         return {self._served_version(offer) for offer in self.offers.values() if is_fit(offer, entry)} - {""}
 
+    def served_versions(self) -> set[str]:
+        """Return the app versions of the instances that take tasks."""
+        return {self._served_version(offer) for offer in self.offers.values()} - {""}
+
     def _served_version(self, offer: Offer) -> str:
         """Return the version of an instance's app, or "" if it takes no tasks."""
         if not offer.status.slots or self.excluded_reason(offer):

@@ -33,10 +33,11 @@ def group_sizes(processes_by_pool: Mapping[str, int]) -> dict[str, int]:
 class Candidate:
     """Call `load` and `start` in a `with` block. Leaving it stops the processes that `take_groups` has not taken."""
 
-    def __init__(self, environment: AppEnvironment, load_process: LoadProcess) -> None:
+    def __init__(self, environment: AppEnvironment, load_process: LoadProcess, *, shared_count: int) -> None:
         self.environment = environment
         self.code: CodeSnapshot | None = None
         self._load_process = load_process
+        self._shared_count = shared_count
         self._processes: list[HandlerProcess] = []
         self._groups: dict[str, list[HandlerProcess]] = {}
 
@@ -65,6 +66,8 @@ class Candidate:
     async def start(self, processes_by_pool: Mapping[str, int]) -> None:
         """Start all processes that these pools need, and run their startup hooks. Raises ConfigError."""
         sizes = group_sizes(processes_by_pool)
+        if SHARED in sizes:
+            sizes[SHARED] = self._shared_count
         first_group, *other_groups = [group for group, size in sizes.items() for _ in range(size)]
         starts = [asyncio.create_task(self._start_in(first_group, self.first_process))]
         starts += [asyncio.create_task(self._add_to(group)) for group in other_groups]

@@ -18,7 +18,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
-from psutil import virtual_memory
+from psutil import Process, virtual_memory
 
 from coordinator.api.v1 import app_pb2, catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
@@ -42,6 +42,8 @@ from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.candidate import WEBHOOKS
+from worker_agent.tasks.executor.capacity import MEMORY_INTERVAL_S, Capacity
+from worker_agent.tasks.executor.growth import Growth
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.holder import Held, Holder, Listener
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S, HandlerProcess, LoadedApp, ProcessLimits
@@ -84,7 +86,9 @@ class Executor:
         confinement: Confinement = NO_CONFINEMENT,
         env_file: EnvironmentFile | None = None,
         load_config: LoadConfig | None = None,
+        used_bytes: Callable[[], float] = lambda: 0,
     ) -> None:
+        """Create an executor. `used_bytes` returns the memory use of the worker and all its processes."""
         self._constraints = constraints
         self.hash_seed = config.tasks.hash_seed
         """The PYTHONHASHSEED of the handler processes."""
@@ -94,17 +98,29 @@ class Executor:
         self._cluster = cluster
         self._clock = clock
         self._metrics = metrics
+        self._used_bytes = used_bytes
         self._background: list[asyncio.Task[None]] = []
+
+        limits = read_limits(Path("/"))
+        memory_bytes = min(limits.memory_bytes, virtual_memory().total)
+        self._capacity = Capacity(config, settings, memory_bytes)
+        self._growth = Growth(usable_cores(limits))
 
         # The app and its processes.
         sdk = SdkSettings.from_config(config, app_directory(config, settings.id))
         self._directory = sdk.directory
         self.recorded = RecordedMetrics(clock.monotonic())
         self._supervisor = Supervisor(
-            settings=settings, recorded=self.recorded, on_change=self._send_status, confinement=confinement
+            settings=settings,
+            recorded=self.recorded,
+            on_change=self._send_status,
+            confinement=confinement,
+            isolated_max=self._capacity.isolated_max,
         )
         self._checks = AppChecks(self._supervisor)
-        self._registration = Registration(settings, cluster, constraints=constraints, on_entry=self._adopt)
+        self._registration = Registration(
+            settings, cluster, constraints=constraints, capacity=self._capacity, on_entry=self._adopt
+        )
         self._source = AppSource(sdk, env_file, load_config)
         self._code: CodeSnapshot | None = None
         """The version that gets new attempts."""
@@ -140,6 +156,7 @@ class Executor:
 
         # The attempts, and what they use.
         self._attempts: dict[asyncio.Task[None], ExecutorAttempt] = {}
+        self._has_attempts = asyncio.Event()
         self._quotas = InstanceQuotas(
             client=cluster.quotas,
             instance_id=settings.id,
@@ -149,8 +166,6 @@ class Executor:
         )
         self.sandboxes = Sandboxes(config.sandbox, confinement.secrets)
         self.cache = CacheVersions(cluster)
-        limits = read_limits(Path("/"))
-        memory_bytes = min(limits.memory_bytes, virtual_memory().total)
         residents_bytes = int(config.sandbox.residents_bytes_max or memory_bytes / 2)
         self._residents = Residents(
             memory_mb=residents_bytes >> 20,
@@ -170,6 +185,7 @@ class Executor:
             residents=self._residents,
             recorded=self.recorded,
             terminal=self._terminal,
+            capacity=self._capacity,
         )
 
         # What it tells the dispatchers.
@@ -245,7 +261,7 @@ class Executor:
         instance.gateway_address = gateway_address
         instance.gateway_tls = gateway_tls
         loops = [self._stay_registered(), self._follow_limits(), self._follow_metrics(), self._quotas.keep_renewing()]
-        loops.append(self._keep_trying_to_load())
+        loops += [self._keep_trying_to_load(), self._follow_memory()]
         if self._terminal:
             loops.append(self._reloader.keep_spares())
         self._background = [asyncio.create_task(each) for each in loops]
@@ -336,6 +352,7 @@ class Executor:
 
     def _adopt_app(self, app: LoadedApp, request: catalog_pb2.RegisterAppRequest) -> None:
         self._registration.request = request
+        self._capacity.adopt({name: app.pools[name] for name in request.instance.slots})
         self._code = app.code
         self._load_error = ""
         self._is_loaded.set()
@@ -424,6 +441,7 @@ class Executor:
         await self._is_loaded.wait()
         # Broken code must not change what callers may send. In development it may, because a reload repairs it.
         await self._registration.register(checks=None if self._terminal else self._checks)
+        self._measure_memory()
         self._offer_tasks()
         self._streams.start()
         self._has_attached.set()
@@ -476,6 +494,7 @@ class Executor:
         attempt = ExecutorAttempt(held, self._services)
         self._attempts[attempt.task] = attempt
         attempt.task.add_done_callback(self._attempts.pop)
+        self._has_attempts.set()
         return attempt.link
 
     def _send_status(self) -> None:
@@ -501,7 +520,7 @@ class Executor:
         request = self._registration.request
         takes_tasks = bool(self._offered[pool]) and self._supervisor.is_ready(pool)
         status = dispatch_pb2.InstanceStatus(
-            slots=request.instance.slots[pool] if takes_tasks else 0,
+            slots=self._capacity.offered_slots(pool, request.instance.slots[pool]) if takes_tasks else 0,
             is_draining=self.is_draining,
             health=self._health,
             health_reason=self._health_reason,
@@ -522,4 +541,45 @@ class Executor:
     async def _follow_metrics(self) -> None:
         while True:
             await next_tick(STATUS_S)
+            if not self._has_attempts.is_set():
+                self._measure_memory()
             self._send_status()
+            self._resize()
+
+    async def _follow_memory(self) -> None:
+        """Measure more often while there are attempts, because further ones may be waiting for that."""
+        while await self._has_attempts.wait():
+            await next_tick(MEMORY_INTERVAL_S)
+            self._measure_memory()
+            if not self._attempts:
+                self._has_attempts.clear()
+
+    def _measure_memory(self) -> None:
+        handlers = self._supervisor.measure_memory()
+        # The sample of all descendants includes sandboxes and browsers, but is some seconds old.
+        own_bytes = max(self._used_bytes(), Process().memory_info().rss + handlers.total_bytes)
+        self._capacity.note_memory(
+            own_bytes=own_bytes,
+            host_available_bytes=virtual_memory().available,
+            process_bytes=handlers.shared_bytes_max,
+        )
+
+    def _resize(self) -> None:
+        """Start or stop a shared process, if the load calls for that."""
+        processes = self._supervisor.shared
+        if not processes:
+            self._growth.reset()
+            return
+        now_s = self._clock.monotonic()
+        loads = [process.usage for process in processes]
+        self._growth.observe(loads, now_s)
+        may_grow = bool(self._capacity.elastic_pools) and self._supervisor.can_grow and not self.is_draining
+        unused = [process for process in processes if not process.attempts]
+        if may_grow and self._growth.wants_more(loads, now_s, self._capacity.available_bytes):
+            _log.info("the handler processes are busy; starting number %d", len(processes) + 1)
+            self._supervisor.add_shared()
+            self._growth.reset()
+        elif unused and self._growth.wants_fewer(now_s):
+            _log.info("stopping one of %d handler processes, because the load has fallen", len(processes))
+            self._supervisor.dismiss(unused[-1])
+            self._growth.reset()

@@ -17,11 +17,13 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.connection_pb2 import ConnectionWrite
 from coordinator.api.v1.dispatch_pb2 import (
     AttemptNotice,
     AttemptReply,
     AttemptRequest,
     AttemptWrite,
+    BrowserProfileWrite,
     TakeRequest,
 )
 from coordinator.api.v1.state_pb2 import Item, ReadRequest, ScanRequest
@@ -37,6 +39,8 @@ from worker_agent.runtime.requests import (
     JournalEntry,
     ListSchedules,
     ListThreads,
+    ReadBrowserProfile,
+    ReadConnection,
     ReadJournal,
     ReadKeys,
     ReadLog,
@@ -48,9 +52,12 @@ from worker_agent.runtime.requests import (
     Submission,
     Submit,
     TakePending,
+    WriteBrowserProfile,
+    WriteConnection,
 )
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.user_state import Reads, read_keys, read_log, read_schedule_rates
+from worker_agent.tasks.executor.waiting import Deadline
 from worker_agent.tasks.executor.writes import add_commit, child_request, write_of_append, write_of_entries
 
 LINE_DELAY_S = 0.05
@@ -66,6 +73,10 @@ LinkRequest: TypeAlias = (
     | ListThreads
     | SearchThreads
     | ReadSecret
+    | ReadConnection
+    | WriteConnection
+    | ReadBrowserProfile
+    | WriteBrowserProfile
     | ReadJournal
     | ForgetReads
     | ListSchedules
@@ -106,6 +117,7 @@ class OwnerLink:
         self._holder = holder
         self._held = held
         self._clock = clock
+        self._deadline = Deadline(held.assignment, clock)
         self._on_revoked = on_revoked
         self._loop = asyncio.get_running_loop()
         self._awaited_writes: deque[_AwaitedWrite] = deque()
@@ -292,6 +304,19 @@ class OwnerLink:
             case ReadSecret(name):
                 reply = await self.ask(AttemptRequest(read_secret=name))
                 return request.respond(reply.secret or None)
+            case ReadConnection(name):
+                reply = await self.ask(AttemptRequest(read_connection=name))
+                return request.respond(reply.connection.SerializeToString().hex())
+            case WriteConnection(write):
+                await self.ask(AttemptRequest(write_connection=ConnectionWrite.FromString(bytes.fromhex(write))))
+                return request.respond(None)
+            case ReadBrowserProfile():
+                reply = await self.ask(AttemptRequest(reads_browser_profile=True))
+                return request.respond(base64.b64encode(reply.browser_profile.SerializeToString()).decode())
+            case WriteBrowserProfile(write):
+                change = BrowserProfileWrite.FromString(base64.b64decode(write))
+                await self.ask(AttemptRequest(write_browser_profile=change))
+                return request.respond(None)
             case ReadJournal(cursor):
                 return request.respond(await self.read_journal(cursor))
             case Submit(submission):
@@ -378,7 +403,7 @@ class OwnerLink:
         child.is_check = is_check
         now_ms = self._clock.wall_ms()
         if submission.shares_deadline and self.assignment.deadline_unix_ms:
-            left_s = (self.assignment.deadline_unix_ms - now_ms) / 1000
+            left_s = self._deadline.left_s()
             left_s = max(left_s, child.delay_s + 0.001)  # A deadline that is not after the delay would be invalid.
             child.deadline_s = min(child.deadline_s or left_s, left_s)
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable
 
 import psutil
@@ -39,6 +40,9 @@ class ProcessMonitor:
     ) -> None:
         self.blocked_s = 0.0
         """For how long the last ping has been unanswered, as far as the process is to blame."""
+        self.cores = 0.0
+        """The CPU that it has used between the last two checks."""
+        self.used_bytes = 0
         self._process = psutil.Process(process_id)
         self._bytes_max = bytes_max
         self._send_ping = ping
@@ -46,12 +50,15 @@ class ProcessMonitor:
         self._kill = kill
         self._initial_bytes = 0
         self._ping: asyncio.Future[None] | None = None
-        self._cpu_s = 0.0
+        self._cpu_s = self._read_cpu_s()
         """The process's CPU time at the last check."""
+        self._checked_s = time.monotonic()
 
     def check(self) -> None:
         """Measure the process, and retire or kill it if necessary."""
         used_bytes = self._process.memory_info().rss
+        self.used_bytes = used_bytes
+        computed_s = self._measure_cpu()
         self._initial_bytes = self._initial_bytes or used_bytes
         room_bytes = self._bytes_max - self._initial_bytes
         if used_bytes > self._bytes_max:
@@ -61,20 +68,27 @@ class ProcessMonitor:
         elif self._ping is None or self._ping.done():
             self._ping = self._send_ping()
             self.blocked_s = 0.0
-            self._cpu_s = self._read_cpu_s()
         else:
-            self._on_unanswered_ping()
+            self._on_unanswered_ping(computed_s)
 
-    def _on_unanswered_ping(self) -> None:
-        status = self._process.status()
+    def _measure_cpu(self) -> float:
+        """Update `cores`, and return the CPU time since the last check."""
         cpu_s = self._read_cpu_s()
+        now_s = time.monotonic()
+        computed_s = cpu_s - self._cpu_s
+        self.cores = computed_s / max(now_s - self._checked_s, MONITOR_INTERVAL_S)
+        self._cpu_s = cpu_s
+        self._checked_s = now_s
+        return computed_s
+
+    def _on_unanswered_ping(self, computed_s: float) -> None:
+        status = self._process.status()
         # Windows reports every live process as running, so there the status says nothing.
         is_runnable = os.name == "posix" and status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
         if is_runnable:  # It may have waited for the machine, so count only what it has computed.
-            self.blocked_s += min(cpu_s - self._cpu_s, MONITOR_INTERVAL_S)
+            self.blocked_s += min(computed_s, MONITOR_INTERVAL_S)
         else:
             self.blocked_s += MONITOR_INTERVAL_S
-        self._cpu_s = cpu_s
         if status == psutil.STATUS_STOPPED and self.blocked_s >= STOPPED_S_MAX:
             self._kill(f"it has been stopped by a signal for {self.blocked_s:g} s")
         elif self.blocked_s >= BLOCKED_S_MAX:

@@ -44,6 +44,7 @@ from worker_agent.handler.commands import (
     ListWebhooks,
     Load,
     Ping,
+    PoolNeeds,
     RunAttempt,
     RunResult,
     Start,
@@ -69,6 +70,7 @@ from worker_agent.runtime.requests import (
     SettleTokens,
     Submit,
 )
+from worker_agent.tasks.executor.growth import ProcessLoad
 from worker_agent.tasks.executor.monitor import BLOCKED_S_MAX, MONITOR_INTERVAL_S, ProcessMonitor
 from worker_agent.tasks.executor.source import AppEnvironment
 from worker_agent.telemetry.recorded import RecordedMetrics
@@ -99,14 +101,6 @@ def _prefer_to_kill(process_id: int) -> None:
         Path(f"/proc/{process_id}/oom_score_adj").write_text("1000")
 
 
-class PoolSize(NamedTuple):
-    """What an app asks of each instance for one pool."""
-
-    slots: int
-    processes: int
-    """0 if the pool shares a process with others."""
-
-
 class ProcessLimits(NamedTuple):
     """What the operating system lets a handler process use. None leaves the worker's own limit."""
 
@@ -119,7 +113,7 @@ class LoadedApp(NamedTuple):
 
     code: CodeSnapshot
     definitions: catalog_pb2.RegisterAppRequest
-    pools: dict[str, PoolSize]
+    pools: dict[str, PoolNeeds]
     webhook_paths: list[str]
 
 
@@ -176,11 +170,13 @@ class _OutputTail:
 class AttemptProcess(Protocol):
     """The part of `HandlerProcess` that an attempt uses. `AppTester` has one that runs handlers in its own process."""
 
+    id: str
     app_version: str
     is_outdated: bool
     task_names: frozenset[str]
     temporary: str
     exit_reason: str
+    last_attempts: list[RunningAttempt]
     retired: asyncio.Event
 
     @property
@@ -208,6 +204,7 @@ class HandlerProcess:
         is_spare: bool,
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
+        self.id = f"handler-{secrets.token_hex(8)}"
         self._settings = settings
         self._is_spare = is_spare
         self._recorded = recorded
@@ -226,6 +223,8 @@ class HandlerProcess:
         """Tells `_live` to stop the process."""
         self._background: list[asyncio.Task[Any]] = []
         self._limits = ProcessLimits()
+        self.usage = ProcessLoad(cores=0, attempts=0, memory_bytes=0)
+        """As last measured."""
         self._requests = 0
         """The calls of `request` in progress."""
         self._log_reader = LogReader()
@@ -234,6 +233,8 @@ class HandlerProcess:
         self._output = _OutputTail()
         self.attempts: dict[int, RunningAttempt] = {}
         """By the number that names them in this process's messages and log."""
+        self.last_attempts: list[RunningAttempt] = []
+        """Those that it had when it ended."""
         self.environment = environment
         self.is_started = False
         """Whether its startup hooks have run."""
@@ -274,7 +275,7 @@ class HandlerProcess:
         return LoadedApp(
             code=code,
             definitions=definitions,
-            pools={name: PoolSize(slots, processes) for name, (slots, processes) in pools.items()},
+            pools=pools,
             webhook_paths=paths,
         )
 
@@ -474,29 +475,29 @@ class HandlerProcess:
         self._ending.set()
 
     async def _live(self) -> None:
-        run_id = f"handler-{secrets.token_hex(8)}"
         try:
             self.temporary = await in_thread(create_directory, self._confinement.temporary_prefix)
-            self._watchdog.begin(run_id, self.temporary)
+            self._watchdog.begin(self.id, self.temporary)
             self._listener = await asyncio.start_server(self._accept, "127.0.0.1", 0)
             with contextlib.closing(self._listener):
                 _host, port = self._listener.sockets[0].getsockname()
-                self._child = await self._start_child(run_id, port)
+                self._child = await self._start_child(port)
                 exited = asyncio.create_task(self._child.wait())
                 exited.add_done_callback(self._end)
                 await self._ending.wait()
+            self.last_attempts = list(self.attempts.values())
             await self._stop(self._child, exited)
         except OSError as error:
             self.exit_reason = f"cannot create a handler process: {error}"
         finally:
             if self.temporary:  # Nothing waits for it, so that the tasks of a dead process are retried at once.
                 self._loop.run_in_executor(None, remove_tree, self.temporary)
-            self._watchdog.end(run_id)
+            self._watchdog.end(self.id)
             self._connected.set()
             self.retired.set()
             self._on_change()
 
-    async def _start_child(self, run_id: str, port: int) -> RunProcess:
+    async def _start_child(self, port: int) -> RunProcess:
         command = [sys.executable, "-P", "-u", "-m", "worker_agent.handler.main", self._settings.app]
         if self._is_spare:
             command.append(SPARE_ARGUMENT)
@@ -510,7 +511,7 @@ class HandlerProcess:
         }
         directory = self.environment.directory
         confinement = await in_thread(self._confinement.protecting_app, self._settings.app, directory)
-        child = await RunProcess.start(confinement.wrap(command), environment, run_id, self, directory=directory)
+        child = await RunProcess.start(confinement.wrap(command), environment, self.id, self, directory=directory)
         _prefer_to_kill(child.process_id)
         return child
 
@@ -570,6 +571,15 @@ class HandlerProcess:
         self._recorded.set_gauges(self, gauges)
         self._recorded.add_notes(notes)
 
+    def measure_memory(self) -> int:
+        """Return the process's resident bytes now, or 0 if it is not running."""
+        if self._child is None:
+            return 0
+        try:
+            return int(psutil.Process(self._child.process_id).memory_info().rss)
+        except psutil.Error:
+            return 0
+
     async def _monitor(self) -> None:
         assert self._child is not None
         with contextlib.suppress(psutil.Error):  # The process has gone, which `_live` notices too.
@@ -582,6 +592,7 @@ class HandlerProcess:
             )
             while not self._ending.is_set():
                 monitor.check()
+                self.usage = ProcessLoad(monitor.cores, len(self.attempts), monitor.used_bytes)
                 if self.attempts or monitor.blocked_s:  # Otherwise the ticks slow down, so that an idle worker sleeps.
                     self.activity.note()
                 await self.activity.next_tick(MONITOR_INTERVAL_S)

@@ -17,6 +17,7 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
+from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.process import LoadedApp
 
@@ -37,6 +38,7 @@ class Registration:
         cluster: AsyncClusterClient,
         *,
         constraints: WorkerConstraints | None,
+        capacity: Capacity,
         on_entry: Callable[[AppInstance], None],
     ) -> None:
         self.request = RegisterAppRequest()
@@ -49,6 +51,7 @@ class Registration:
         self._cluster = cluster
         self._catalog = cluster.task_router.catalog
         self._constraints = constraints
+        self._capacity = capacity
         self._on_entry = on_entry
         self._sent = RegisterAppRequest()
         """The part of `request` that was last sent. A constrained instance may define only its own pools' tasks."""
@@ -65,7 +68,7 @@ class Registration:
         request = app.definitions
         request.instance.CopyFrom(self.request.instance)
         request.instance.slots.clear()
-        request.instance.slots.update({name: app.pools[name].slots for name in served})
+        request.instance.slots.update({name: self._capacity.slots(name, app.pools[name]) for name in served})
         return request
 
     async def register(self, checks: AppChecks | None = None) -> None:

@@ -81,10 +81,11 @@ class Streams:
         while True:
             with suppress(CoordinatorError):
                 if self._connections:
-                    table = await self._calls.map.poll(MAP_TIMEOUT_S)
+                    addresses = await self._calls.map.poll_workers(MAP_TIMEOUT_S)
                 else:
                     table = await self._calls.map.refresh(MAP_TIMEOUT_S)
-                self._connect_to(table.worker_addresses())
+                    addresses = table.worker_addresses()
+                self._connect_to(addresses)
             if self._connections:
                 await next_tick(MAP_CHECK_S)
             else:  # It can run nothing until it knows a shard worker.

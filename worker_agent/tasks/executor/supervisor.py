@@ -1,8 +1,6 @@
 """Keep handler processes running, and choose one for each attempt.
 
-Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those
-tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt. A
-task whose arguments or stored values are too large to decode in a shared process runs alone too.
+Attempts normally share a process. isolation.py has the exceptions.
 
 Invariant: all processes that take attempts run the same code, which is what the first one found (pinning.py), in the
 same environment. Only a reload changes that: it starts a `Candidate`, and `switch` then outdates all other processes.
@@ -13,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, TimedOut
@@ -37,6 +36,14 @@ RETIRED_MAX = 4
 _log = logging.getLogger(__name__)
 
 
+class MemoryUse(NamedTuple):
+    """The memory of an instance's handler processes."""
+
+    total_bytes: int
+    shared_bytes_max: int
+    """That of the largest shared process that takes attempts."""
+
+
 class Supervisor:
     """Owns the handler processes of one instance."""
 
@@ -47,6 +54,7 @@ class Supervisor:
         recorded: RecordedMetrics,
         on_change: Callable[[], None],
         confinement: Confinement,
+        isolated_max: int,
     ) -> None:
         """Create a supervisor that calls `on_change` when `is_ready` may have changed."""
         self._settings = settings
@@ -62,15 +70,21 @@ class Supervisor:
         """Every process that has not ended, whatever its role."""
         self._groups: dict[str, list[HandlerProcess]] = {}
         """The started processes of each pool that has its own, and of SHARED and WEBHOOKS."""
+        self._sizes: dict[str, int] = {}
+        """How many processes each group should have."""
+        self.can_grow = True
+        """False once a further shared process of this version has failed to start."""
         self._problems: dict[str, str] = {}
         """The groups in which no process has started yet, or the last start has failed."""
         self._keepers: list[asyncio.Task[None]] = []
         """One for each process that the groups should have."""
+        self._dismissed: set[HandlerProcess] = set()
+        """The retired processes that their keepers must not replace."""
         self._first: HandlerProcess | None = None
         """A process that has imported the current code, and belongs to no group yet."""
         self._spares: list[HandlerProcess] = []
         """Processes that have imported only libraries, to make the next reload fast."""
-        self._isolated = IsolatedProcesses(self._start_isolated)
+        self._isolated = IsolatedProcesses(self._start_isolated, isolated_max)
         self._outdated = OutdatedProcesses()
         self._background: list[asyncio.Task[None]] = []
 
@@ -95,6 +109,7 @@ class Supervisor:
         """Start these pools' processes in the background. Meanwhile `pick` raises STARTING."""
         for group, size in group_sizes(processes_by_pool).items():
             self._groups[group] = []
+            self._sizes[group] = size
             self._problems[group] = STARTING
             self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
 
@@ -161,11 +176,54 @@ class Supervisor:
         """Return a process for one attempt alone. See `IsolatedProcesses.pick`."""
         return await self._isolated.pick(user)
 
+    async def pick_for_group(self, group_id: str) -> HandlerProcess:
+        """Return the process of a crash group. See `IsolatedProcesses.pick_for_group`."""
+        return await self._isolated.pick_for_group(group_id)
+
     def _group_of(self, pool: str) -> str:
         return pool if pool in self._groups else SHARED
 
     def _usable(self, pool: str) -> list[HandlerProcess]:
         return [process for process in self._groups.get(self._group_of(pool), ()) if not process.retired.is_set()]
+
+    # The number of shared processes
+
+    @property
+    def shared(self) -> list[HandlerProcess]:
+        """The processes of the pools that have none of their own. Empty while one is starting or being replaced."""
+        usable = self._usable(SHARED)
+        return usable if len(usable) == self._sizes.get(SHARED) else []
+
+    def measure_memory(self) -> MemoryUse:
+        """Return the resident memory of the handler processes now."""
+        sizes = {process: process.measure_memory() for process in self._processes}
+        shared_bytes_max = max((sizes.get(process, 0) for process in self._usable(SHARED)), default=0)
+        return MemoryUse(total_bytes=sum(sizes.values()), shared_bytes_max=shared_bytes_max)
+
+    def add_shared(self) -> None:
+        """Start another shared process in the background. If that fails, the others simply go on."""
+        self._sizes[SHARED] += 1
+        self._keepers = [keeper for keeper in self._keepers if not keeper.done()]
+        self._keepers.append(asyncio.create_task(self._keep_extra()))
+
+    def dismiss(self, process: HandlerProcess) -> None:
+        """Stop one of several shared processes, and do not replace it."""
+        self._sizes[SHARED] -= 1
+        self._dismissed.add(process)
+        process.retire()
+
+    async def _keep_extra(self) -> None:
+        try:
+            process = await self._start_process(loads_models=True)
+        except ConfigError as error:
+            # For example, a startup hook binds a port. It would fail again, so wait for a reload.
+            _log.warning("cannot start another handler process, so this version gets no more: %s", error)
+            self._sizes[SHARED] -= 1
+            self.can_grow = False
+            return
+        self._groups[SHARED].append(process)
+        self._notify()
+        await self._keep_running(SHARED, process)
 
     # Commands for all processes
 
@@ -206,8 +264,8 @@ class Supervisor:
             self._spares.append(self._spawn(self._environment, is_spare=True))
 
     def candidate(self, environment: AppEnvironment) -> Candidate:
-        """Return a new version that has yet to be loaded."""
-        return Candidate(environment, self._load_for_candidate)
+        """Return a new version that has yet to be loaded. It gets as many shared processes as the load has needed."""
+        return Candidate(environment, self._load_for_candidate, shared_count=max(1, len(self._usable(SHARED))))
 
     def switch(self, candidate: Candidate, grace_s: float) -> None:
         """Give all new attempts to a started candidate. Running ones may keep their processes for `grace_s`."""
@@ -217,6 +275,9 @@ class Supervisor:
         self._code = candidate.code
         self._environment = candidate.environment
         self._groups = candidate.take_groups()
+        self._sizes = {group: len(processes) for group, processes in self._groups.items()}
+        self._dismissed.clear()
+        self.can_grow = True
         self._problems = {}
         self._first = None
         kept = set(self._spares)
@@ -262,6 +323,9 @@ class Supervisor:
                 process = await self._add_process(group, backoff)
             await process.retired.wait()
             self._groups[group].remove(process)
+            if process in self._dismissed:
+                self._dismissed.remove(process)
+                return
             if process.has_worked:
                 backoff.reset()
             else:  # No task caused this exit, so the next process may well exit too.
@@ -287,7 +351,7 @@ class Supervisor:
             return process
 
     async def _start_isolated(self) -> HandlerProcess:
-        """Return a started process of the current version, for one attempt. Raises ConfigError."""
+        """Return a started process of the current version, for `IsolatedProcesses`. Raises ConfigError."""
         while True:
             code = self._code
             try:

@@ -45,15 +45,28 @@ def in_memory_s(request: Wait, entries: int, idle_attempts: int) -> float:
     return base_s + IN_MEMORY_S_PER_ENTRY * max(0, entries - FREE_ENTRIES)
 
 
+class Deadline:
+    """An attempt's deadline on the monotonic clock, so that a step of the cluster's time does not end the attempt."""
+
+    def __init__(self, assignment: TaskAssignment, clock: Clock) -> None:
+        self._clock = clock
+        left_ms = (assignment.deadline_unix_ms or NEVER_UNIX_MS) - clock.wall_ms()
+        self._at_s = clock.monotonic() + left_ms / 1000
+
+    def left_s(self) -> float:
+        """Return the time until the deadline: thousands of years if the task has none."""
+        return self._at_s - self._clock.monotonic()
+
+
 class TimeLimit:
     """Limits an attempt's running time since its last finished step or commit point. The deadline always holds."""
 
     def __init__(self, assignment: TaskAssignment, clock: Clock, on_expiry: Callable[[], None]) -> None:
         self._assignment = assignment
-        self._clock = clock
         self._on_expiry = on_expiry
         self._loop = asyncio.get_running_loop()
         self._left_s = assignment.timeout_s
+        self.deadline = Deadline(assignment, clock)
         self._extension_left_s = EXTENSION_S_MAX
         self._running_since_s: float | None = None
         """When `_left_s` was last brought up to date. None while the clock is stopped."""
@@ -62,7 +75,9 @@ class TimeLimit:
         self._pauses = 0
 
     def start(self) -> None:
-        """Start counting. The assignment's limit is already within the deadline."""
+        """Start counting, unless it has started. The assignment's limit is already within the deadline."""
+        if self._timer:
+            return
         self._running_since_s = self._loop.time()
         self._timer = self._loop.call_later(self._left_s, self._on_expiry)
 
@@ -79,8 +94,7 @@ class TimeLimit:
         self._is_idle = is_idle
         is_stopped = is_idle or self._pauses > 0
         self._running_since_s = None if is_stopped else now_s
-        deadline_ms = self._assignment.deadline_unix_ms or NEVER_UNIX_MS
-        to_deadline_s = (deadline_ms - self._clock.wall_ms()) / 1000
+        to_deadline_s = self.deadline.left_s()
         delay_s = to_deadline_s if is_stopped else min(self._left_s, to_deadline_s)
         self._timer = self._loop.call_later(delay_s, self._on_expiry)
 

@@ -29,7 +29,8 @@ from coordinator.features.threads.calls import ThreadCalls
 from coordinator.features.threads.model import check_thread_id
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.chat import replies
-from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn, parse_request
+from worker_agent.tasks.gateway.chat.codes import answer_with_code
+from worker_agent.tasks.gateway.chat.request import InvalidParameter, last_user_text, make_turn, parse_request
 from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
 from worker_agent.tasks.gateway.chat.text import Reasoning, ReplyText, describe_question
 from worker_agent.tasks.gateway.responses import count_if_unserved, error_headers, json_response
@@ -91,8 +92,11 @@ class ChatRoutes:
         submission = task_pb2.TaskSubmission(name=chat.model, user=user, trace_context=trace_context(request))
         if thread is None:
             submission.idempotency_key = key
-            submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
-            outcome = await router.submit(submission)
+            task_id = await answer_with_code(router, last_user_text(chat), user=user, name=chat.model)
+            if not task_id:
+                submission.arguments = await store_value(router.blobs(user), turn.arguments, PAYLOAD_INLINE_BYTES_MAX)
+                outcome = await router.submit(submission)
+                task_id = outcome.id
         else:
             check_thread_id(thread)
             files = [await parse_file(*each) for each in turn.files]
@@ -100,12 +104,13 @@ class ChatRoutes:
             outcome = await ThreadCalls(router, user).post(
                 chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
             )
+            task_id = outcome.id
         # The Python client also obeys X-Should-Retry when a body is cut off.
-        headers = {"X-Request-Id": outcome.id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
+        headers = {"X-Request-Id": task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
         if turn.ignored:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
-        reply = _Reply(router, outcome.id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
+        reply = _Reply(router, task_id, model=chat.model, created=self._clock.wall_ms() // 1000, response=response)
         if not chat.stream:
             await self._respond(request, reply)
             return response
@@ -114,7 +119,7 @@ class ChatRoutes:
         except (asyncio.CancelledError, ConnectionError):
             # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
             if thread is None and not has_own_key(request.headers):
-                await _cancel_unread(router, outcome.id)
+                await _cancel_unread(router, task_id)
             raise
         return response
 
@@ -191,13 +196,27 @@ class _Reply:
             self._text.add(update.output)
             self._reasoning.add(update.output)
 
+        code_request = await self._wait_for_code_request()
+        if code_request:
+            return await self._completion(replies.AssistantMessage(code_request, None), "stop")
         task = await self._router.wait(self._task_id)
         result = await self._result(task)
         if result is None or task.outputs:  # The output may hold the text, or reasoning.
             await self._follow(collect)
         content = self._text.emitted if result is None else result
         message = replies.AssistantMessage(content, self._reasoning.emitted or None)
-        choices = [replies.Choice(message, task.finish_reason or "stop")]
+        return await self._completion(message, task.finish_reason or "stop")
+
+    async def _wait_for_code_request(self) -> str:
+        """Return the prompt with which the turn asks for a code, or "" once it has ended."""
+        async with aclosing(self._router.stream(self._task_id)) as updates:
+            async for update in updates:
+                if _code_request(update):
+                    break
+        return _code_request(update)
+
+    async def _completion(self, message: replies.AssistantMessage, finish_reason: str) -> bytes:
+        choices = [replies.Choice(message, finish_reason)]
         usage = await self._usage()
         return schema.encode(replies.ChatCompletion(self._task_id, self._created, self._model, choices, usage)).encode()
 
@@ -214,29 +233,37 @@ class _Reply:
                 await self.response.write(self._delta({"content": text}))
             # The protocol has no place for these, so they are shown as reasoning.
             for question in update.questions:
+                if question.takes_code:
+                    continue
                 note = describe_question(self._task_id, question)
                 await self.response.write(self._delta({"reasoning_content": f"[{note}]\n"}))
             if update.notice:
                 await self.response.write(self._notice(update.notice))
 
         await self.response.write(self._delta({"role": "assistant", "content": ""}))
-        task = await self._follow(send)
-        rest = self._text.finish(await self._result(task))
+        last = await self._follow(send)
+        task = last.task
+        if last.HasField("task"):
+            rest = self._text.finish(await self._result(task))
+        else:
+            rest = f"\n\n{_code_request(last)}" if self._text.emitted else _code_request(last)
         events = [self._delta({"content": rest})] if rest else []
         events.append(self._delta({}, task.finish_reason or "stop"))
         if include_usage:
             events.append(self._chunk([], usage=await self._usage()))
         return b"".join([*events, b"data: [DONE]\n\n"])
 
-    async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.TaskInfo:
-        """Pass on the task's output, and return its final record."""
+    async def _follow(self, take: Callable[[task_pb2.TaskUpdate], Awaitable[None]]) -> task_pb2.TaskUpdate:
+        """Pass on the task's output. Return the update with its final record, or with its request for a code."""
         size_bytes = 0
         async with aclosing(self._router.stream(self._task_id)) as updates:
             async for update in updates:
                 size_bytes += sum(len(each.value) for each in update.output if each.value.startswith(_SHOWN))
                 self._check_size(size_bytes)
                 await take(update)
-        return update.task
+                if _code_request(update):
+                    break
+        return update
 
     async def _result(self, task: task_pb2.TaskInfo) -> str | None:
         """Return the result of a finished task. Raises TaskError."""
@@ -319,3 +346,8 @@ async def _report_errors(handler: Handler, request: web.Request) -> web.StreamRe
 
 def _event(body: object) -> bytes:
     return f"data: {schema.encode(body)}\n\n".encode()
+
+
+def _code_request(update: task_pb2.TaskUpdate) -> str:
+    """Return the prompt of a wait for a code, or "". It ends the reply, so that the user can send the code."""
+    return next((each.prompt for each in update.questions if each.takes_code), "")

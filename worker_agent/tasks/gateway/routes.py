@@ -412,7 +412,7 @@ def parse_query(request: web.Request, query: type[Query]) -> Query:
             raise InvalidRequest(f"query parameter {name!r} is missing; add it") from None
         if first["type"] == "extra_forbidden":
             known = ", ".join(query.model_fields) or "none"
-            raise InvalidRequest(f"unknown query parameter {name!r}; use {known}") from None
+            raise InvalidRequest(f"unknown query parameter {name!r}; this request takes: {known}") from None
         raise InvalidRequest(f"invalid query parameter {name}={first['input'][:100]!r}: {first['msg']}") from None
 
 

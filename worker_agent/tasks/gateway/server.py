@@ -25,7 +25,9 @@ from coordinator.features.auth.tokens.settings import SignInSettings
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from worker_agent.tasks.executor.executor import Executor
+from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.completions import ChatRoutes
+from worker_agent.tasks.gateway.connections import ConnectionRoutes
 from worker_agent.tasks.gateway.cors import allow_origins
 from worker_agent.tasks.gateway.discovery import announce_issuer
 from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
@@ -69,6 +71,7 @@ class Gateway:
         paths = executor.start_webhooks() if executor else []
         self._routes = TaskRoutes(cluster.task_router, verifier, paths)
         self._is_stopping = False
+        self._calls: CallSockets | None = None
         self._probed_at_s = -math.inf
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
@@ -79,6 +82,7 @@ class Gateway:
         threads = ThreadRoutes(self._routes)
         application.add_routes([*threads.table(), *FrontEndRoutes(self._routes, threads).table()])
         application.add_routes(secret_routes(threads))
+        application.add_routes(ConnectionRoutes(cluster.task_router, self._routes).table())
         application.add_routes(ChatRoutes(self._routes, clock).table())
         application.add_routes(McpRoutes(self._routes, settings.gateway_origins).table())
         application.on_response_prepare.append(self._add_headers)
@@ -94,6 +98,7 @@ class Gateway:
                 tasks=self._routes,
             )
             application.middlewares.append(webhooks.route)
+            self._calls = webhooks.calls
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 
@@ -116,6 +121,8 @@ class Gateway:
 
     async def close(self) -> None:
         """Stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
+        if self._calls:
+            self._calls.hand_over()
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
         await self._listener.close()
         release.cancel()
@@ -134,7 +141,7 @@ class Gateway:
 
     async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         response.headers.update({"Cache-Control": "no-store", "X-Instance-Id": self._settings.id})
-        if self._is_leaving:
+        if self._is_leaving and not isinstance(response, web.WebSocketResponse):
             response.force_close()
             response.headers["Connection"] = "close"
 

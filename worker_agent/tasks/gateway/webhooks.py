@@ -29,18 +29,21 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.runtime.http.listener import admit_caller, read_anonymous_body
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import parse_priority
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.handler.commands import AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
+from worker_agent.handler.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
 from worker_agent.runtime.channel import ChannelClosed
 from worker_agent.runtime.requests import R, Request
 from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.webhooks.endpoint import NO_CONTENT, Routed
 from worker_agent.webhooks.model import BODY_BYTES_MAX, Reply
+from worker_agent.webhooks.relay import AdmittedCall
 
 SMALL_BYTES_MAX = 8 << 10
 SMALL_CHECKS_MAX = 32
@@ -72,6 +75,7 @@ class WebhookRoutes:
         self._has_app = has_app
         self._router = router.on_behalf_of(lambda: _CREDENTIAL)
         self._tasks = tasks
+        self.calls = CallSockets(self._router)
         self._logged: TTLCache[tuple[str, type], None] = TTLCache(1_000, REPEAT_LOG_S)
 
     @web.middleware
@@ -83,6 +87,8 @@ class WebhookRoutes:
                 # It may be one of the app's webhooks, and a sender does not repeat a request that got 404.
                 raise Unreachable("the app is not running; try again")
             return await handler(request)
+        if request.method == "GET" and request.headers.get("Upgrade", "").lower() == "websocket":
+            return await self._take_call(path, request)
         if request.method != "POST":
             raise web.HTTPMethodNotAllowed(request.method, ["POST"])
         return await self._receive(path, request)
@@ -114,6 +120,25 @@ class WebhookRoutes:
             charset="utf-8",
         )
 
+    async def _take_call(self, path: str, request: web.Request) -> web.StreamResponse:
+        def audit_refusal(error: Forbidden) -> None:
+            audit.refused("anonymous", f"HTTP/Webhook {path}", str(error), request.remote or "")
+
+        async def admit(setup: bytes) -> AdmittedCall:
+            try:
+                return await self._call(AdmitCall(replace(raw, body_base64=base64.b64encode(setup).decode())))
+            except Forbidden as error:
+                audit_refusal(error)
+                raise
+
+        try:
+            raw = await self._verify(path, request, b"")
+        except Forbidden as error:
+            audit_refusal(error)
+            raise
+        admit_caller(request, f"webhook {path}")
+        return await self.calls.serve(request, admit)
+
     async def _verify(self, path: str, request: web.Request, body: bytes) -> RawRequest:
         size_bytes = len(body) + len(request.raw_path) + sum(len(name + value) for name, value in request.raw_headers)
         checks = self._large_checks if size_bytes > SMALL_BYTES_MAX else self._small_checks
@@ -123,7 +148,7 @@ class WebhookRoutes:
             raw = RawRequest(path, query, headers, base64.b64encode(body).decode())
             check = asyncio.ensure_future(self._call(VerifyWebhook(raw)))
             try:
-                return replace(raw, id=await asyncio.shield(check))
+                return replace(raw, id=await shield(check))
             except asyncio.CancelledError:  # Keep the place, or callers that hang up could pile up work.
                 with suppress(CoordinatorError):
                     await check

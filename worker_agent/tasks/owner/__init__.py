@@ -3,7 +3,7 @@
 Everything about a task is stored beside its user's state, so any change to them is one atomic write.
 
 1. Memory holds the tasks that are queued or running. Any other is only rows, unless
-   `queueing/placement.py` has a reason to keep it.
+   `queueing/placement.py` has a reason to keep it. Likewise, it holds only the users who are in use.
 2. Memory may be ahead of the disk, but nobody learns of a change before it is durable. Live output is the exception.
 3. An owner that loses its shard, or cannot tell whether a write happened, is discarded. The next one reads the rows.
 4. The task's row stores the running attempt's random id, which fences off all other attempts. An attempt numbers

@@ -36,6 +36,8 @@ class OwnerContext:
     """Whether a batch changes a user's state. The batches must then be submitted before any other write."""
     corrupt: dict[str, CorruptData] = field(default_factory=dict)
     """The homes with corrupt rows, when the shard has no other replica to take over."""
+    time_reached_ms: int = 0
+    """The latest time that the cluster's clock has shown before it was set back, or 0."""
 
     def __post_init__(self) -> None:
         self.clock = self.dispatcher.clock

@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol, TypeVar
 
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
@@ -171,6 +172,11 @@ class Driver:
             raise
         await self.settle(home, is_change=is_change)
         return result
+
+    def in_groups(self, homes: Iterator[Home], size: int) -> Iterator[list[Home]]:
+        """Yield the homes of an iterator that reads an owner, `size` at a time. Raises like `apply`."""
+        while group := self.apply(lambda: list(islice(homes, size))):
+            yield group
 
     def settle(self, home: Home, *, is_change: bool = False) -> asyncio.Future[None]:
         """Return a future that is done once a home's changes so far are durable. It fails like `ask`."""

@@ -40,11 +40,11 @@ class Followers:
             for subscriber in list(self.by_home[home].get(subject, ())):
                 subscriber.on_change()
 
-    def notify_output(self, home: Home, task_id: str) -> None:
-        """Tell the readers of a task that it has new output."""
+    def notify_output(self, home: Home, task_id: str, *, is_urgent: bool) -> None:
+        """Tell the readers of a task that it has new output. Unless it is urgent, they may wait for more."""
         if home in self.by_home:
             for subscriber in self.by_home[home].get(task_id, ()):
-                subscriber.on_output()
+                subscriber.on_output(is_urgent=is_urgent)
 
     def of(self, home: Home) -> list[Subscriber]:
         """Return all readers of a home. One that watches several subjects is listed for each."""
@@ -77,9 +77,12 @@ class Subscriber(ABC):
     def on_change(self) -> None:
         """React to a change of the followed task or thread. Also call it once after construction."""
 
-    @abstractmethod
-    def on_output(self) -> None:
+    def on_output(self, *, is_urgent: bool) -> None:
         """React to new output."""
+        if is_urgent:
+            self._wake(self)
+        else:
+            self.wake_lazily(self)
 
     @abstractmethod
     def end_erased(self) -> None:

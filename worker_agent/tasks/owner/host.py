@@ -40,6 +40,8 @@ from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
+from worker_agent.tasks.owner.pacing import Pacer
+from worker_agent.tasks.owner.scheduler import Scheduler
 from worker_agent.tasks.owner.store.timers import TimerKey
 
 TAKEOVER_WAIT_S = 2.0
@@ -115,6 +117,8 @@ class Owners:
         self._unapplied: dict[HostedShard, set[asyncio.Future[Any]]] = {}
         """By shard, the writes that its previous owner has in flight. The next owner waits for them before loading."""
         self._has_loaded = asyncio.Event()
+        self._counting = asyncio.Lock()
+        """However many shards a worker takes over at once, a request waits for only one page of their totals."""
         self._tasks = BackgroundTasks(lambda _, error: _log.error("internal error in the owners", exc_info=error))
         core.on_write = self._on_write
         core.on_erasure = self._on_erasure
@@ -122,7 +126,8 @@ class Owners:
 
     def start(self, cluster: Cluster) -> None:
         """Give the owners their access to the cluster."""
-        self._jobs = Jobs(self.driver, cluster)
+        pacer = Pacer(self.node.context.settings.recurring_per_s)
+        self._jobs = Jobs(self.driver, cluster, Scheduler(self.driver, cluster, pacer=pacer))
 
     async def close(self) -> None:
         """Discard all owners."""
@@ -185,6 +190,10 @@ class Owners:
         self._has_loaded.set()  # Wakes those who wait now.
         self._has_loaded.clear()
         _log.debug("shard %d: took over %d queued or running tasks", shard.shard_id, len(owner.table.entries))
+        while not owner.homes.is_counted:
+            async with self._counting:
+                await asyncio.sleep(0)
+                self.driver.apply(owner.homes.count_page)
         settings = owner.context.settings
         period_s = min(SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
         while True:
@@ -283,6 +292,9 @@ class Owners:
 
     def on_lease_grant(self, grant: LeaseGrant) -> None:
         """Pass on a lease grant's data: the other dispatchers' usage, and the workers that the leader suspects."""
+        if grant.reached_unix_ms > self.node.context.time_reached_ms:
+            with suppress(CoordinatorError):
+                self.driver.apply(self.node.on_clock_set_back, grant.reached_unix_ms)
         if grant.others_usage or grant.suspects or self.node.has_news_of_leader:
             with suppress(CoordinatorError):
                 self.driver.apply(self.node.on_leader, grant.others_usage, grant.suspects)
@@ -300,7 +312,7 @@ class Owners:
         if not self._tasks or not dispatcher.pools:
             return None
         pools = [pool_samples(each, now_s, now_ms) for each in dispatcher.pools.values()]
-        shards = sum(each.shard.is_loaded for each in self.node.owners)
+        shards = sum(each.shard.is_loaded and each.homes.is_counted for each in self.node.owners)
         return DispatcherSamples(shards=shards, pools=pools, usage=dispatcher.usage())
 
     @property

@@ -6,7 +6,6 @@ A job changes an owner only through the driver, and assumes nothing to be unchan
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,15 +18,24 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
+from worker_agent.data.state.walks import WalkThrottle
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner import cycles, retention
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.requests import CheckChild, Job, Probe, Recheck, SendLetters, VisitSchedule, Watch
+from worker_agent.tasks.owner.requests import (
+    CheckChild,
+    Job,
+    Probe,
+    Recheck,
+    RewindSchedules,
+    SendLetters,
+    VisitSchedule,
+    Watch,
+)
 from worker_agent.tasks.owner.scheduler import RunChecks, Scheduler
 from worker_agent.tasks.owner.store import indexes
-from worker_agent.tasks.owner.store.home import Home, Shard
-from worker_agent.tasks.owner.store.indexes import Index
+from worker_agent.tasks.owner.store.home import Shard
 
 CONFIRM_S = 0.1
 """Time for a wait that has just ended to be reported, before a cycle is read again."""
@@ -53,6 +61,8 @@ class Jobs:
         self._cluster = cluster
         self._scheduler = scheduler or Scheduler(driver, cluster)
         self._rechecking: set[str] = set()
+        self._measuring = asyncio.Lock()
+        """A worker measures one shard at a time."""
         self.probes = BackgroundTasks()
         driver.start_job = self.start
 
@@ -70,6 +80,8 @@ class Jobs:
                 self._spawn(job.shard, partial(self._recheck, task_ids))
             case VisitSchedule():
                 self._spawn(job.home.shard, partial(self._scheduler.visit, home=job.home, name=job.name))
+            case RewindSchedules():
+                self._spawn(job.shard, self._scheduler.visit_all)
             case Probe():
                 self.probes.spawn(self._probe(job.instance))
             case _:
@@ -202,25 +214,44 @@ class Jobs:
     # Retention
 
     async def sweep(self, owner: Owner) -> None:
-        """Delete an owner's tasks that are too old, or over its budget."""
-        now_ms = owner.context.clock.wall_ms()
-        homes = owner.homes
+        """Delete an owner's tasks that are too old, or over its budget. Then take its idle homes out of memory."""
+        excess_bytes: dict[str, int] = {}
         if owner.retention.is_over_budget:  # Delete nothing early on an estimate.
-            for home in list(homes.by_name.values()):
-                self._driver.apply(homes.measure, home)
-                await asyncio.sleep(0)
-        excess_bytes = owner.retention.excess_bytes()
-        due_homes = [each for each in homes.by_name.values() if each.sweep_ms <= now_ms or each in excess_bytes]
-        for home in due_homes:
-            await self._sweep_home(owner, home, excess_bytes.get(home, 0))
-            self._driver.apply(homes.measure, home)
-            if owner.is_unused(home):
-                homes.drop(home)
-            elif not home.stored_bytes:  # The home has no task whose end would schedule another sweep.
-                home.sweep_ms = now_ms + owner.indexes.ttl_ms(Index.DONE)
+            excess_bytes = owner.retention.excess_bytes(await self._measure(owner))
+        due_names = await self._find_due_homes(owner)
+        for name in sorted(due_names.union(excess_bytes)):
+            await self._sweep_home(owner, name, excess_bytes.get(name, 0))
+        self._driver.apply(owner.release_idle_homes)
 
-    async def _sweep_home(self, owner: Owner, home: Home, excess_bytes: int) -> None:
-        home.sweep_ms = math.inf  # Each task that stays lowers it again.
+    async def _measure(self, owner: Owner) -> dict[str, int]:
+        """Correct the estimate of a shard's size, and return the size of each home that has tasks."""
+        homes = owner.homes
+        sizes = {}
+        throttle = WalkThrottle()
+        async with self._measuring:
+            estimate_bytes = homes.stored_bytes
+            for name, size_bytes in homes.measure():
+                if size_bytes:
+                    sizes[name] = size_bytes
+                await throttle.step()
+            homes.stored_bytes += sum(sizes.values()) - estimate_bytes  # This keeps what was added meanwhile.
+        return sizes
+
+    async def _find_due_homes(self, owner: Owner) -> set[str]:
+        """Return the names of the homes that have tasks that are too old."""
+        due: set[str] = set()
+        throttle = WalkThrottle()
+        for index in retention.SWEPT_INDEXES:
+            for entry in owner.retention.old_entries(index):
+                if entry.user not in due and owner.retention.is_due(index, entry):
+                    due.add(entry.user)
+                await throttle.step()
+        return due
+
+    async def _sweep_home(self, owner: Owner, name: str, excess_bytes: int) -> None:
+        home = self._driver.apply(owner.homes.find, name)
+        if home is None:
+            return
         for index in retention.SWEPT_INDEXES:
             after = ""
             while indexes.may_have_tasks(home, index):

@@ -27,7 +27,6 @@ from coordinator.features.tasks.model import (
 )
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import WAIT_S_MAX, is_awaited
-from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -122,15 +121,14 @@ def note_progress(task: Task) -> None:
         _end_acceptance(task)
 
 
-def accept_difference(task: Task) -> None:
-    """Let the next replay by the code that has paused a task keep its model replies despite the present difference."""
-    paused_version = ended_attempts(task)[-1].app_version
-    if task.pending_app_version != paused_version:
+def accept_difference(task: Task, difference_id: str, *, app_version: str) -> None:
+    """Let a task's next replay by one version of the app keep its model replies despite a difference."""
+    if task.pending_app_version != app_version:
         _end_acceptance(task)
-    task.pending_app_version = paused_version
+    task.pending_app_version = app_version
     for ids in task.pending_differences, task.accepted_differences:
-        if task.difference.id not in ids:
-            ids.append(task.difference.id)
+        if difference_id not in ids:
+            ids.append(difference_id)
 
 
 def _end_acceptance(task: Task) -> None:
@@ -167,8 +165,7 @@ def end_attempt(
     attempt.error = result.error[:ERROR_CHARS_MAX]
     attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
     task.awaited_resident = result.resident[:ERROR_CODE_CHARS_MAX]
-    if result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED:
-        task.isolate = True
+    _update_isolation(row, result)
     is_failure = _count_failure(task, result, was_idle=was_idle)
     _count_obstacles(task, result, now_ms)
 
@@ -218,8 +215,20 @@ def _is_final(result: AttemptResult) -> bool:
     return result.is_final or result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED
 
 
+def _update_isolation(row: TaskRow, result: AttemptResult) -> None:
+    """Record with which other tasks the next attempts may share a process. See executor/isolation.py."""
+    if result.crash_group.size > 1:
+        row.crash_group.CopyFrom(result.crash_group)
+    elif result.isolate or result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED:
+        row.task.isolate = True
+    elif result.outcome == task_pb2.ATTEMPT_OUTCOME_SUSPENDED:  # It has got past the place where it crashed.
+        row.ClearField("crash_group")
+
+
 def _count_failure(task: Task, result: AttemptResult, *, was_idle: bool) -> bool:
     """Count an attempt as lost, failed, both or neither. Return whether it has used one of `attempts_max`."""
+    if result.HasField("crash_group"):  # This cannot go on for ever, because each group is smaller than the last.
+        return False
     is_idle_crash = was_idle and result.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_LOST or is_idle_crash:
         task.losses += 1

@@ -1,33 +1,37 @@
 """List the newest tasks of several owners that match some filters. Pure.
 
-The tasks in memory and each index of each home are *sources*, which are merged by sequence number. A source is read
-only once it may have the next task, so a short listing reads few rows, however many users there are.
+The tasks in memory and each index of each shard are *sources*, which are merged by sequence number. So a short listing
+reads few rows, however many users there are. A listing for one user reads the indexes of that home instead.
 """
 
 from __future__ import annotations
 
 import heapq
-import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import NamedTuple
 
+from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse, Task, TaskInfo, TaskState
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model, views
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store import indexes, sequences
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.indexes import INDEXED_STATES, Index
 from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.rows import INDEX, token_of
 
 SLICE_BYTES = 256 << 10
 """A listing yields after this much, counting `STEP_BYTES` for each step besides the size of its row."""
 STEP_BYTES = 4096
 _SEQUENCE_MAX = 1 << 55
+_BY_SEQUENCE = attrgetter("sequence")
 _STATE_OF_PHASE: dict[Phase | None, TaskState.ValueType] = {
     Phase.RUNNING: lifecycle.RUNNING,
     Phase.TAKEN: lifecycle.TAKEN,
@@ -36,9 +40,9 @@ _STATE_OF_PHASE: dict[Phase | None, TaskState.ValueType] = {
 
 class _Candidate(NamedTuple):
     sequence: int
-    task_id: str
     owner: Owner
-    home: Home
+    home_name: str
+    token: str
 
 
 class _Filter:
@@ -65,11 +69,10 @@ class _Filter:
         )
 
     def matches_task(self, task: Task) -> bool:
-        return (
-            task.state in self.states
-            and self._matches_place(task.pool, model.CLASSES[task.priority].queue)
-            and self._matches_names(task.user, task.name, pipeline=task.pipeline.definition.name)
-        )
+        return task.state in self.states and self._matches_place(task.pool, model.CLASSES[task.priority].queue)
+
+    def matches_names(self, task: Task) -> bool:
+        return self._matches_names(task.user, task.name, pipeline=task.pipeline.definition.name)
 
     def _matches_place(self, pool: str, queue: str) -> bool:
         return self._request.pool in ("", pool) and self._request.queue in ("", queue)
@@ -77,43 +80,6 @@ class _Filter:
     def _matches_names(self, user: str, name: str, *, pipeline: str) -> bool:
         is_wanted = self.user in (None, user) and self._request.name in ("", name, pipeline)
         return is_wanted and self._scope.covers(user, pipeline or name)
-
-
-class _Head(NamedTuple):
-    """A source in the merge's heap."""
-
-    negated_sequence: int
-    order: int
-    candidate: _Candidate | None
-    """None if the source has not been read yet. The sequence number is then an upper bound."""
-    rest: Iterator[_Candidate]
-
-
-class _Merge:
-    """Merges sources, newest first."""
-
-    def __init__(self) -> None:
-        self._heap: list[_Head] = []
-        self._orders = itertools.count()
-
-    @property
-    def has_more(self) -> bool:
-        return bool(self._heap)
-
-    def add(self, source: Iterator[_Candidate], sequence_max: int) -> None:
-        self._push(sequence_max, None, source)
-
-    def step(self) -> _Candidate | None:
-        """Read one more candidate, and return the newest. Return None if this step has only opened a source."""
-        head = heapq.heappop(self._heap)
-        following = next(head.rest, None)
-        if following is not None:
-            self._push(following.sequence, following, head.rest)
-        return head.candidate
-
-    def _push(self, sequence: int, candidate: _Candidate | None, rest: Iterator[_Candidate]) -> None:
-        head = _Head(negated_sequence=-sequence, order=next(self._orders), candidate=candidate, rest=rest)
-        heapq.heappush(self._heap, head)
 
 
 def _shown_state(entry: LiveTask) -> TaskState.ValueType:
@@ -142,57 +108,75 @@ def list_tasks(
     if limit > model.LIST_TASKS_MAX:
         raise InvalidRequest(f"limit {limit} is too large; use at most {model.LIST_TASKS_MAX}")
     wanted = _Filter(request, scope)
-    merge = _Merge()
-    merge.add(iter(_newest_in_memory(owners, wanted, limit + 1)), wanted.last_sequence)
-    for owner in owners:
-        _add_indexes(merge, owner, wanted)
-        yield
+    sources: list[Iterable[_Candidate]] = [_newest_in_memory(owners, wanted, limit + 1)]
+    for owner in owners:  # Without yielding, so that a task that is leaving memory is in one of the sources.
+        sources += _index_sources(owner, wanted)
 
-    found: dict[str, TaskInfo] = {}  # By id, because a task that leaves memory meanwhile is in two sources.
-    searched = 0
+    found: dict[str, TaskInfo] = {}  # By id, because a task that moves meanwhile is in two sources.
     spent_bytes = 0
-    while merge.has_more and len(found) <= limit and searched <= model.LIST_TASKS_MAX + limit:
-        candidate = merge.step()
-        row = candidate.owner.table.row(candidate.home, candidate.task_id) if candidate else None
-        if candidate and row:
-            searched += 1
-            spent_bytes += row.ByteSize()
+    for searched, candidate in enumerate(heapq.merge(*sources, key=_BY_SEQUENCE, reverse=True)):
+        if len(found) > limit or searched > model.LIST_TASKS_MAX + limit:
+            page.is_truncated = True
+            break
+        row = _read_row(candidate)
+        # Only a task with a wanted name is worth loading its home, which also tells whether it is being erased.
+        if row and wanted.matches_names(row.task) and candidate.owner.homes.find(candidate.home_name):
             task = candidate.owner.queries.explain(row)
             if wanted.matches_task(task):
                 found[task.id] = views.for_list(views.publish(task))
-        spent_bytes += STEP_BYTES
+        spent_bytes += STEP_BYTES + (row.ByteSize() if row else 0)
         if spent_bytes >= SLICE_BYTES:
             spent_bytes = 0
             yield
     page.tasks.extend(list(found.values())[:limit])
-    page.is_truncated = len(found) > limit or merge.has_more
+    page.is_truncated |= len(found) > limit
+
+
+def _read_row(candidate: _Candidate) -> TaskRow | None:
+    home = candidate.owner.homes.peek(candidate.home_name)
+    return candidate.owner.table.row(home, home.task_id(candidate.token)) if home else None
 
 
 def _newest_in_memory(owners: list[Owner], wanted: _Filter, count: int) -> list[_Candidate]:
     if wanted.states <= model.FINAL_STATES:
         return []
     candidates = [
-        _Candidate(sequence=entry.sequence, task_id=entry.id, owner=owner, home=entry.home)
+        _Candidate(sequence=entry.sequence, owner=owner, home_name=entry.home.name, token=token_of(entry.id))
         for owner in owners
         for entry in owner.table.entries.values()
         if wanted.matches_entry(entry)
     ]
-    return heapq.nlargest(count, candidates, key=lambda each: each.sequence)
+    return heapq.nlargest(count, candidates, key=_BY_SEQUENCE)
 
 
-def _add_indexes(merge: _Merge, owner: Owner, wanted: _Filter) -> None:
+def _index_sources(owner: Owner, wanted: _Filter) -> list[Iterable[_Candidate]]:
     wanted_indexes = [index for index, states in INDEXED_STATES.items() if states & wanted.states]
-    for home in owner.homes.select(wanted.user):
-        newest = wanted.last_sequence
-        if home.newest_sequence is not None:
-            newest = min(newest, home.newest_sequence)
-        if newest < wanted.first_sequence:
-            continue
-        for index in wanted_indexes:
-            if indexes.may_have_tasks(home, index):
-                merge.add(_read_index(owner, home, index=index, wanted=wanted), newest)
+    if wanted.user:
+        return [_read_home(owner, wanted.user, index=index, wanted=wanted) for index in wanted_indexes]
+    prefixes = tuple(map(indexes.prefix_of, wanted_indexes))
+    unsaved = [_candidate(owner, each) for each in owner.homes.unsaved_keys(INDEX) if each.key.startswith(prefixes)]
+    unsaved = [each for each in unsaved if wanted.first_sequence <= each.sequence <= wanted.last_sequence]
+    unsaved.sort(key=_BY_SEQUENCE, reverse=True)
+    return [unsaved, *(_read_shard(owner, prefix, wanted) for prefix in prefixes)]
 
 
-def _read_index(owner: Owner, home: Home, *, index: Index, wanted: _Filter) -> Iterator[_Candidate]:
-    for entry in indexes.newest_first(home, index, first=wanted.first_sequence, last=wanted.last_sequence):
-        yield _Candidate(sequence=entry.sequence, task_id=entry.task_id, owner=owner, home=home)
+def _read_home(owner: Owner, user: str, *, index: Index, wanted: _Filter) -> Iterator[_Candidate]:
+    is_here = owner.first_hash <= key_hash(user) <= owner.last_hash
+    home = owner.homes.find(user) if is_here else None
+    if home and indexes.may_have_tasks(home, index):
+        for entry in indexes.newest_first(home, index, first=wanted.first_sequence, last=wanted.last_sequence):
+            yield _Candidate(sequence=entry.sequence, owner=owner, home_name=user, token=token_of(entry.task_id))
+
+
+def _read_shard(owner: Owner, prefix: str, wanted: _Filter) -> Iterator[_Candidate]:
+    end = IndexedKey(f"{prefix}{wanted.last_sequence + 1:014x}", "")
+    for entry in owner.homes.walk(prefix, after=end, is_reversed=True):
+        candidate = _candidate(owner, entry)
+        if candidate.sequence < wanted.first_sequence:
+            return
+        yield candidate
+
+
+def _candidate(owner: Owner, entry: IndexedKey) -> _Candidate:
+    token = entry.key.rpartition("/")[2]
+    return _Candidate(sequence=indexes.sequence_of(entry.key), owner=owner, home_name=entry.user, token=token)

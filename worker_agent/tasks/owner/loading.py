@@ -1,7 +1,7 @@
 """Take over a shard: read its queued and running tasks into memory. Pure.
 
-Of the other tasks, it reads only each home's totals and first timer. No task is queued before all are read, so that
-they start in the order in which the previous owner had them.
+The shard's key index says which homes have such tasks or undelivered letters. No other home is loaded. No task is
+queued before all are read, so that they start in the order in which the previous owner had them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.common.model.keys import JOURNAL_PREFIX, TIMER_PREFIX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.attempts.leases import Leases
@@ -24,12 +23,11 @@ from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.store.home import Home, Shard
 from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
-from worker_agent.tasks.owner.store.rows import LIVE
+from worker_agent.tasks.owner.store.rows import LIVE, OUTBOX
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
-from worker_agent.tasks.owner.store.timers import TimerKey, Timers
+from worker_agent.tasks.owner.store.timers import Timers
 
-USERS_PER_SLICE = 50
 QUEUED_PER_SLICE = 1_000
 
 
@@ -80,13 +78,14 @@ class Loader:
         self._waiting: list[_Placed] = []
 
     def load(self) -> Iterator[None]:
-        """Read all homes, adopt the running tasks and queue the others. Yields between bounded pieces of work."""
-        after = ""
-        while names := self._shard.reader().users(after, USERS_PER_SLICE):
-            for name in names:
-                if name not in self._context.corrupt and self._shard.reader().keys(name, 1, JOURNAL_PREFIX):
-                    yield from self._load_home(self._homes.get(name))
-            after = names[-1]
+        """Adopt the running tasks and queue the others. Yields between bounded pieces of work."""
+        self._homes.stored_bytes = self._homes.gate.read(lambda reader: reader.total_bytes())
+        self._homes.count_page()  # For a small shard, this is all.
+        self._timers.rewind(0)
+        for home in self._homes.having(LIVE):
+            yield from self._load_home(home)
+        for home in self._homes.having(OUTBOX):
+            self._outbox.load(home)
             yield
 
         for running in self._running:
@@ -99,12 +98,10 @@ class Loader:
                 self._placement.queue(entry)
             if count % QUEUED_PER_SLICE == 0:
                 yield
+        self._placement.lend_classes()
         self._shard.is_loaded = True
 
     def _load_home(self, home: Home) -> Iterator[None]:
-        if home.generation.is_erasing:
-            return
-        self._homes.measure(home)
         in_lines: list[_Placed] = []
         after = ""
         while page := home.scan(LIVE, after):
@@ -120,9 +117,6 @@ class Loader:
             if placed.is_taken:
                 line.reserved[placed.entry] = UNSTORED_OUTPUTS_MAX
                 self._placement.move(placed.entry, Phase.TAKEN)
-        for key in home.keys(TIMER_PREFIX, 1):
-            self._timers.arm(home, TimerKey.parse(key).at_ms)
-        self._outbox.load(home)
 
     def _load_task(self, home: Home, row: TaskRow) -> _Placed:
         task = row.task

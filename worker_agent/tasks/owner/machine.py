@@ -16,7 +16,6 @@ from typing import cast
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskSignal, TaskSubmission, ThreadCursor
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.model.scope import Scope
 from worker_agent.data.storage.interface import Reader
 from worker_agent.tasks.dispatcher.entries import QueueEntry
@@ -29,10 +28,12 @@ from worker_agent.tasks.owner.attempts.permissions import Permissions
 from worker_agent.tasks.owner.attempts.receiver import Receiver
 from worker_agent.tasks.owner.attempts.requests import Requests
 from worker_agent.tasks.owner.attempts.writes import Writes
+from worker_agent.tasks.owner.connections import Connections
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.loading import Loader
 from worker_agent.tasks.owner.operations.acceptance import Acceptance
+from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.operations.endings import Endings
 from worker_agent.tasks.owner.operations.expiry import Expiry
@@ -94,7 +95,7 @@ class Owner:
         self.homes = Homes(self.shard, context.dispatcher, context.corrupt)
         self.indexes = Indexes(self.homes, context.settings)
         self.table = TaskTable(homes=self.homes, indexes=self.indexes, settings=context.settings, source=self)
-        self.timers = Timers()
+        self.timers = Timers(self.homes)
         self.sequences = Sequences(context.clock.wall_ms())
 
     def _build_features(self) -> None:
@@ -102,7 +103,8 @@ class Owner:
         self.followers = Followers()
         self.outbox = Outbox(context, sequences=self.sequences, followers=self.followers)
         self.secrets = Secrets(context)
-        self.schedules = Schedules(context, table=self.table, timers=self.timers)
+        self.connections = Connections(context.clock, self.secrets)
+        self.schedules = Schedules(context, homes=self.homes, table=self.table, timers=self.timers)
         self.retention = Retention(
             context, homes=self.homes, table=self.table, indexes=self.indexes, timers=self.timers
         )
@@ -177,6 +179,7 @@ class Owner:
             turns=self.turns,
             rewinds=self.rewinds,
             withdrawals=self.withdrawals,
+            codes=Codes(self.table, self.control),
             notices=self.notices,
         )
         self.inbox = Inbox(
@@ -263,6 +266,7 @@ class Owner:
             messages=self.messages,
             threads=self.threads,
             secrets=self.secrets,
+            connections=self.connections,
             awaits=self.awaits,
             children=self.children,
             permissions=permissions,
@@ -281,7 +285,7 @@ class Owner:
     # Loading and forgetting
 
     def load(self) -> Iterator[None]:
-        """Read the queued and running tasks, and each home's next timer. Yields between bounded pieces of work."""
+        """Read the queued and running tasks. Yields between bounded pieces of work."""
         loader = Loader(
             self.context,
             shard=self.shard,
@@ -335,26 +339,16 @@ class Owner:
             del self.table.entries[entry.id]
         self.table.cached_rows.clear()
         home.live_bytes = 0
-        self.homes.set_stored_bytes(home, 0)
         self._forget(home)
 
     def _forget(self, home: Home) -> None:
         for part in (self.timers, self.lines, self.residents, self.schedules, self.outbox):
             part.forget(home)
 
-    def is_unused(self, home: Home) -> bool:
-        """Return whether a home that has just been measured can leave memory."""
-        is_busy = (
-            home.is_writing
-            or home.generation.is_erasing
-            or home in self.followers.by_home
-            or home in self.schedules.visits
-            or home in self.outbox.destinations
-        )
-        if is_busy or home.stored_bytes or home.timer_ms < math.inf:
-            return False
-        # Check the rows too: the size is only an estimate, and a home that has left memory is never swept.
-        return not home.keys(JOURNAL_PREFIX, 1)
+    def release_idle_homes(self) -> None:
+        """Take the homes that nothing uses out of memory."""
+        self.timers.release_homes()
+        self.homes.release_unused()
 
     # The most common calls of the services. For others, they use the parts.
 
@@ -385,6 +379,10 @@ class Owner:
     def keep_replies(self, home: Home, row: TaskRow) -> None:
         """See `Control.keep_replies`."""
         self.control.keep_replies(home, row)
+
+    def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
+        """See `Control.keep_replies_ahead`."""
+        return self.control.keep_replies_ahead(home, row, difference_id)
 
     def follow_task(
         self, home: Home, row: TaskRow, *, after: TaskOutput | None, wake: Callable[[Subscriber], None]

@@ -24,9 +24,11 @@ from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, InstanceHello, OwnerMessage
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
+from coordinator.features.schedules.loops import find_loop
 from coordinator.features.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.attempts.awaits import schedule_recheck
+from worker_agent.tasks.owner.clock_steps import ClockSteps
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.machine import Owner, first_timer_ms, owners_with_work
 from worker_agent.tasks.owner.requests import Probe, Recheck
@@ -54,6 +56,7 @@ class TaskNode:
         """The same owners. A home, an attempt or a job knows only its shard."""
         self.wake_at_s = math.inf
         self._clock = context.clock
+        self._clock_steps = ClockSteps(context)
         self._suspect_s = suspect_s
         self._suspects: Collection[str] = ()
         self._suspected_at_s = -math.inf
@@ -64,6 +67,8 @@ class TaskNode:
 
     def add(self, owner: Owner) -> None:
         """Include an owner in the ticks, unless it is already."""
+        if not self.owners:  # The worker's clock may have been set since the last tick, which is no step.
+            self._clock_steps.reset()
         self.owner_of[owner.shard] = owner
         self.owners = list(self.owner_of.values())
 
@@ -85,6 +90,10 @@ class TaskNode:
     def set_catalog(self, catalog: Catalog) -> None:
         """Switch to a new catalog, and move the queued tasks whose pools have changed."""
         old = self.context.catalog.tasks
+        for owner in self.owners:
+            for task in list(owner.schedules.loop_users):
+                if find_loop(self.context.catalog, task) != find_loop(catalog, task):
+                    del owner.schedules.loop_users[task]
         self.context.catalog = catalog
         self.dispatcher.set_on_hold(catalog.is_on_hold)
         self.context.delivery_tasks = {
@@ -104,6 +113,10 @@ class TaskNode:
             self._suspects = set(suspects)
             self._suspected_at_s = self._clock.monotonic()
             self._check_at_s = min(self._check_at_s, self._suspected_at_s)
+
+    def on_clock_set_back(self, reached_ms: int) -> None:
+        """Note that the leader's clock has shown this time before it was set back."""
+        self._clock_steps.note_reached(reached_ms)
 
     @property
     def has_news_of_leader(self) -> bool:
@@ -198,6 +211,7 @@ class TaskNode:
         """Fire the timers, fill the free slots, and return the batches to submit, in order."""
         now_s = self._clock.monotonic()
         now_ms = self._clock.wall_ms()
+        self._clock_steps.follow(self.owners, now_ms=now_ms, monotonic_s=now_s)
         if now_s >= self._check_at_s:
             self._check(now_s)
         for owner in owners_with_work(self.owners, now_ms):

@@ -25,7 +25,7 @@ def apply_event(task: Task, event: ThreadEvent, now_ms: int) -> None:
         if not set(signals).isdisjoint(task.questions[index].signals):
             del task.questions[index]
     if event.type == "question" and signals:
-        task.questions.add(id=f"{signals[0]}.{now_ms}", signals=signals, prompt=event.text)
+        task.questions.add(id=f"{signals[0]}.{now_ms}", signals=signals, prompt=event.text, takes_code=event.takes_code)
         _trim(task)
 
 

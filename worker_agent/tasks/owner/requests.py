@@ -50,10 +50,16 @@ class VisitSchedule(NamedTuple):
     name: str
 
 
+class RewindSchedules(NamedTuple):
+    """Have every schedule of a shard visited, because the clock was set back."""
+
+    shard: Shard
+
+
 class Probe(NamedTuple):
     """Find out whether a disconnected instance refuses connections, and then call `TaskNode.on_refused`."""
 
     instance: AttachedInstance
 
 
-Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | Probe
+Job: TypeAlias = CheckChild | Watch | SendLetters | Recheck | VisitSchedule | RewindSchedules | Probe

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import NamedTuple, get_args
 
 from coordinator.api.v1.resident_pb2 import ResidentInfo, ResidentRow
 from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.keys import key_hash
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.runtime.requests import ResidentState
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
@@ -24,11 +26,14 @@ HOMES_PER_SLICE = 50
 ERROR_CHARS_MAX = 500
 """A page must fit into one message. The log has the rest."""
 _REPORTED_STATES = get_args(ResidentState)
+_ORDER = attrgetter("user", "name")
 
 
-class _OwnedHome(NamedTuple):
+class _Listed(NamedTuple):
+    """A resident that may exist."""
+
+    user: str
     name: str
-    home: Home
     owner: Owner
 
 
@@ -38,27 +43,59 @@ def list_residents(owners: list[Owner], request: ListResidentsRequest, page: Lis
     if limit > LIST_RESIDENTS_MAX:
         raise InvalidRequest(f"limit {limit} is too large; use at most {LIST_RESIDENTS_MAX}")
     after_user, _, after_name = request.after.rpartition(RESIDENT_CURSOR_SEPARATOR)
-    by_name = attrgetter("name")
-    sources = []
+    sources: list[Iterable[_Listed]] = []
     for owner in owners:
-        homes = [
-            _OwnedHome(each.name, each, owner) for each in owner.homes.select(request.user) if each.may_have_residents
-        ]
-        sources.append(sorted(homes, key=by_name))
-        yield
-    for count, (user, home, owner) in enumerate(heapq.merge(*sources, key=by_name), 1):
-        if user < after_user or home.generation.is_erasing:
+        if request.user:
+            sources.append(_of_user(owner, request.user))
+        else:
+            sources += _of_shard(owner, name=request.name, from_user=after_user)
+    previous = (after_user, after_name)
+    for count, listed in enumerate(heapq.merge(*sources, key=_ORDER), 1):
+        if _ORDER(listed) <= previous or request.name not in ("", listed.name):
             continue
-        rows = home.scan(RESIDENT)
-        home.may_have_residents = bool(rows)
-        for stored in rows:
-            name = stored.key.removeprefix(RESIDENT)
-            if request.name in ("", name) and (user, name) > (after_user, after_name):
-                page.residents.append(_describe(owner, home, name=name, row=ResidentRow.FromString(stored.value)))
-                if len(page.residents) > limit:
-                    return
+        previous = _ORDER(listed)  # One that is being written is in two sources.
+        home = listed.owner.homes.find(listed.user)
+        value = home.get(RESIDENT + listed.name) if home else None
+        if home and value is not None:
+            page.residents.append(_describe(listed.owner, home, name=listed.name, row=ResidentRow.FromString(value)))
+            if len(page.residents) > limit:
+                return
         if count % HOMES_PER_SLICE == 0:
             yield
+
+
+def _of_user(owner: Owner, user: str) -> list[_Listed]:
+    home = owner.homes.find(user)
+    return [_listed(owner, IndexedKey(key, user)) for key in home.keys(RESIDENT)] if home else []
+
+
+def _of_shard(owner: Owner, *, name: str, from_user: str) -> list[Iterable[_Listed]]:
+    """Return sources that are each in the order of the list. The key index has the users of each name together."""
+    unsaved = [_listed(owner, entry) for entry in owner.homes.unsaved_keys(RESIDENT)]
+    keys = [RESIDENT + name] if name else _distinct_keys(owner)
+    return [sorted(unsaved, key=_ORDER), *(_with_key(owner, key, from_user) for key in keys)]
+
+
+def _distinct_keys(owner: Owner) -> list[str]:
+    keys = []
+    entry = next(owner.homes.walk(RESIDENT), None)
+    while entry:
+        keys.append(entry.key)
+        entry = next(owner.homes.walk(RESIDENT, after=IndexedKey(entry.key + "\0", "")), None)
+    return keys
+
+
+def _with_key(owner: Owner, key: str, from_user: str) -> Iterator[_Listed]:
+    if from_user and owner.first_hash <= key_hash(from_user) <= owner.last_hash:  # The walk begins after this user.
+        yield _listed(owner, IndexedKey(key, from_user))
+    for entry in owner.homes.walk(key, after=IndexedKey(key, from_user)):
+        if entry.key != key:
+            return
+        yield _listed(owner, entry)
+
+
+def _listed(owner: Owner, entry: IndexedKey) -> _Listed:
+    return _Listed(user=entry.user, name=entry.key.removeprefix(RESIDENT), owner=owner)
 
 
 def _describe(owner: Owner, home: Home, *, name: str, row: ResidentRow) -> ResidentInfo:

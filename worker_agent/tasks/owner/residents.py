@@ -120,7 +120,6 @@ class Residents:
         if wake_ms:
             self._timers.put(home, TimerKey(wake_ms, TimerKind.RESIDENT, name))
         row.wake_unix_ms = wake_ms
-        home.may_have_residents = True
         self._count_failing(home, name, row)
         home.put(RESIDENT + name, row.SerializeToString())
 
@@ -241,6 +240,14 @@ class Residents:
         self._write(entry.home, entry.name, row)
         self.on_report(entry)
 
+    def restart_if_awaited(self, entry: LiveTask) -> None:
+        """Start a resident that a quota has just stopped, if a turn waits for it. `route` does so for later turns."""
+        resident = self.find(entry.home, entry.name)
+        if resident is None or not self._is_stopped_by_quota(resident):
+            return
+        if any(turn.phase is Phase.WAKING for turn in resident.turns):
+            self.restart(entry.home, entry.name)
+
     def on_task_end(self, home: Home, task: Task) -> None:
         """Set a resident's timer. The turns that wait for it wake it again, unless it has failed."""
         resident = self.by_home[home].pop(task.name)
@@ -317,10 +324,12 @@ class Residents:
         return is_backing_off and self._table.row_of(entry).task.attempts[-1].is_over_quota
 
 
-def adjust_retry(task: Task, last_state: str) -> None:
+def adjust_retry(row: TaskRow, last_state: str) -> None:
     """Change how a resident's task is tried again after an attempt."""
+    task = row.task
     if last_state == "idle":  # Otherwise one crash of a handler process would give hundreds of residents one each.
         task.isolate = False
+        row.ClearField("crash_group")
     if task.attempts[-1].is_over_quota:
         task.due_unix_ms += round(1000 * QUOTA_RETRY_S)
 

@@ -8,7 +8,7 @@ statuses between `select` and `delete_unneeded`. The stages of a pipeline item a
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
@@ -16,6 +16,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TASK_STATE_UNSPECIFIED
 from coordinator.features.tasks.model import FINAL_STATES, REDRIVABLE_STATES
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store import indexes, relatives, sequences
 from worker_agent.tasks.owner.store.home import Home
@@ -69,24 +70,41 @@ class Retention:
         """Whether the shard's tasks are estimated to exceed tasks.history_bytes_max."""
         return self._homes.stored_bytes > self._settings.history_bytes_max
 
-    def excess_bytes(self) -> dict[Home, int]:
-        """Return how many bytes each home must free to meet the shard's budget. The largest are cut to one size."""
-        if not self.is_over_budget:
+    def excess_bytes(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return how many bytes each home must free to meet the shard's budget. The largest are cut to one size.
+
+        Args:
+            sizes: The stored size of each home's tasks, by name.
+        """
+        if sum(sizes.values()) <= self._settings.history_bytes_max:
             return {}
         left_bytes = round(TRIMMED_SHARE * self._settings.history_bytes_max)
-        homes = sorted(self._homes.by_name.values(), key=lambda home: home.stored_bytes)
-        for position, home in enumerate(homes):
-            share_bytes = left_bytes // (len(homes) - position)
-            if home.stored_bytes > share_bytes:
-                return {each: each.stored_bytes - share_bytes for each in homes[position:]}
-            left_bytes -= home.stored_bytes
+        names = sorted(sizes, key=sizes.__getitem__)
+        for position, name in enumerate(names):
+            share_bytes = left_bytes // (len(names) - position)
+            if sizes[name] > share_bytes:
+                return {each: sizes[each] - share_bytes for each in names[position:]}
+            left_bytes -= sizes[name]
         return {}
 
-    def select(self, home: Home, index: Index, *, after: str, excess_bytes: int) -> ExpiredTasks:
-        """Return the next tasks of an index that are too old, and further ones until they add up to `excess_bytes`.
+    def old_entries(self, index: Index) -> Iterator[IndexedKey]:
+        """Yield the entries of all homes in an index whose tasks were submitted over a retention period ago."""
+        until_ms = self._clock.wall_ms() - self._indexes.ttl_ms(index)
+        for entry in self._homes.walk(indexes.prefix_of(index)):
+            if indexes.sequence_of(entry.key) // sequences.PER_MS > until_ms:
+                return
+            yield entry
 
-        Lowers `home.sweep_ms` to the time at which any other task that it sees is due.
-        """
+    def is_due(self, index: Index, entry: IndexedKey) -> bool:
+        """Return whether an old entry's task is due for deletion. It may have ended much later than it began."""
+        home = self._homes.peek(entry.user)
+        value = home.get(entry.key) if home else None
+        if not value:
+            return False
+        return Retained.parse(value).since_ms + self._indexes.ttl_ms(index) <= self._clock.wall_ms()
+
+    def select(self, home: Home, index: Index, *, after: str, excess_bytes: int) -> ExpiredTasks:
+        """Return the next tasks of an index that are too old, and further ones until they add up to `excess_bytes`."""
         now_ms = self._clock.wall_ms()
         ttl_ms = self._indexes.ttl_ms(index)
         young_ms = min(ttl_ms, round(1000 * YOUNG_LEASES * self._settings.lease_s))
@@ -100,10 +118,8 @@ class Retention:
             keep_ms = young_ms if is_trimming else ttl_ms
             submitted_ms = entry.sequence // sequences.PER_MS
             if submitted_ms + keep_ms > now_ms:  # All later ones are younger still.
-                home.sweep_ms = min(home.sweep_ms, submitted_ms + ttl_ms)
                 return expired
             if retained.since_ms + keep_ms > now_ms:
-                home.sweep_ms = min(home.sweep_ms, retained.since_ms + ttl_ms)
                 continue
             row = self._table.row(home, entry.task_id)
             if row:
@@ -147,9 +163,7 @@ class Retention:
 
         if is_needed and row.index != Index.FAILED:  # A dead letter's time to live is final.
             self._postpone(home, row)
-        elif has_more_relatives and not is_needed:
-            home.sweep_ms = 0
-        else:
+        elif is_needed or not has_more_relatives:
             self.delete(home, row)
 
     def _postpone(self, home: Home, row: TaskRow) -> None:
@@ -159,9 +173,8 @@ class Retention:
         first_due_ms = row.task.finished_unix_ms + ttl_ms
         overdue_ms = now_ms - first_due_ms
         due_ms = max(first_due_ms, now_ms + min(ttl_ms, overdue_ms))
-        retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=row.ByteSize() + row.log_bytes)
+        retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=row.ByteSize() + row.log_bytes - row.log_bytes_saved)
         home.put(index_key(row), retained.encode())
-        home.sweep_ms = min(home.sweep_ms, due_ms)
 
     def delete(self, home: Home, row: TaskRow) -> None:
         """Delete a finished task, and the earlier stages of a pipeline item."""

@@ -8,26 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleTiming
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, QuotaExceeded, UnknownTask
-from coordinator.common.model.keys import SCHEDULE_STATUS_PREFIX
+from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.features.schedules import status as decide
 from coordinator.features.schedules.loops import find_loop
 from coordinator.features.schedules.model import check_definition
 from coordinator.features.schedules.status import Rows
+from coordinator.features.tasks.model import RECURRING_PRIORITY, declared_priority
+from worker_agent.data.state.walks import WalkThrottle
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.schedules import STATUS_ROWS_MAX
 from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 
 T = TypeVar("T")
 VISITS_MAX = 128
@@ -66,9 +70,17 @@ async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: A
 
 
 class Scheduler:
-    """Visits the schedules of one driver's owners."""
+    """Visits the schedules of one driver's owners. Without a `pacer`, every run starts as soon as it is due."""
 
-    def __init__(self, driver: Driver, checks: RunChecks, evaluate: Callable[..., Awaitable[Any]] = calculate) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        checks: RunChecks,
+        evaluate: Callable[..., Awaitable[Any]] = calculate,
+        *,
+        pacer: Pacer | None = None,
+    ) -> None:
+        self._pacer = pacer
         self._driver = driver
         self._checks = checks
         self._evaluate = evaluate
@@ -77,27 +89,49 @@ class Scheduler:
     async def visit(self, owner: Owner, home: Home, name: str) -> None:
         """Take all the steps of a schedule that are due."""
         async with self._visits:
-            rows, run = await self._advance(owner, home, name)
-            if run is None:
-                self._driver.apply(owner.schedules.end_visit, home, rows)
+            rows = self._driver.apply(owner.schedules.read_rows, home, name)
+            if self._pacer is None or not decide.is_recurrence_due(rows, owner.context.clock.wall_ms()):
+                await self._take_steps(owner, home, rows)
                 return
-            try:
-                await self._checks.check_arguments(run)
-                await self._checks.charge(run)
-                start_run = partial(_start_run, owner, rows, run)
-                self._driver.apply(partial(owner.schedules.end_visit, home, rows, start_run=start_run))
-            except CoordinatorError as refusal:
-                await self._end_refused(owner, home, name=name, refusal=refusal)
+        # This wait is outside the limit of visits, so that one-time schedules and edits pass it.
+        # With a lane for each task and class, a heartbeat does not wait for everybody's greeting either.
+        assert rows.definition is not None
+        await self._pacer.wait(lane=(rows.definition.task, rows.definition.priority))
+        async with self._visits:
+            rows = self._driver.apply(owner.schedules.read_rows, home, name)  # It may have been paused or deleted.
+            await self._take_steps(owner, home, rows)
 
-    async def _advance(self, owner: Owner, home: Home, name: str) -> Advanced:
-        """Read a schedule, and take steps until it is idle or has claimed a run."""
-        rows = self._driver.apply(owner.schedules.read_rows, home, name)
+    async def visit_all(self, owner: Owner) -> None:
+        """Have every schedule of an owner's users visited soon."""
+        throttle = WalkThrottle()
+        definitions = owner.homes.walk(SCHEDULE_PREFIX)
+        while self._driver.apply(_touch_next, owner, definitions):
+            await throttle.step()
+
+    async def _take_steps(self, owner: Owner, home: Home, rows: Rows) -> None:
+        """Advance a schedule, start any run that it claims, and end the visit."""
+        rows, run = await self._advance(owner, home, rows)
+        if run is None:
+            self._driver.apply(owner.schedules.end_visit, home, rows)
+            return
+        try:
+            await self._checks.check_arguments(run)
+            await self._checks.charge(run)
+            start_run = partial(_start_run, owner, rows, run)
+            self._driver.apply(partial(owner.schedules.end_visit, home, rows, start_run=start_run))
+        except CoordinatorError as refusal:
+            await self._end_refused(owner, home, name=rows.name, refusal=refusal)
+
+    async def _advance(self, owner: Owner, home: Home, rows: Rows) -> Advanced:
+        """Take steps until a schedule is idle or has claimed a run."""
         status = rows.status  # The steps change it in place.
         while True:
             now_ms = owner.context.clock.wall_ms()
             if not decide.is_adopted(rows):
                 rows = await self._adopt(home.user, rows)
                 continue
+            if now_ms < owner.context.time_reached_ms:
+                await self._evaluate(status.timing, decide.rewind, home.user, rows, now_ms)
             definition = rows.definition
             has_open_run = decide.has_open_run(status)
             ended_run = self._driver.apply(owner.schedules.final_record, home, status) if has_open_run else None
@@ -108,7 +142,7 @@ class Scheduler:
             elif decide.is_spent(rows):
                 rows = self._retire(home, rows)
             else:
-                run = _next_run(home.user, rows, definition)
+                run = _next_run(home.user, rows, definition, owner.context.catalog)
                 run.id = owner.context.new_task_id(run)
                 await self._evaluate(status.timing, decide.claim, home.user, rows, run.id, now_ms)
                 return Advanced(rows, run)
@@ -139,7 +173,8 @@ class Scheduler:
         # The advice of UnknownTask names tasks that the user's token may not know of.
         problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
         reason = f"{type(refusal).__name__}: {problem}"
-        rows, run = await self._advance(owner, home, name)  # The rows may have changed, so start again.
+        rows = self._driver.apply(owner.schedules.read_rows, home, name)  # They may have changed, so start again.
+        rows, run = await self._advance(owner, home, rows)
         retry_ms = 0
         if run is not None and isinstance(refusal, InvalidRequest | Forbidden):
             rows.status.last_run.task_id = ""
@@ -154,8 +189,22 @@ class Scheduler:
         self._driver.apply(partial(owner.schedules.end_visit, home, rows, retry_ms=retry_ms))
 
 
-def _next_run(user: str, rows: Rows, definition: ScheduleDefinition) -> TaskSubmission:
+def _touch_next(owner: Owner, definitions: Iterator[IndexedKey]) -> bool:
+    """Have the next schedule visited. Return False at the end."""
+    entry = next(definitions, None)
+    if entry is None:
+        return False
+    home = owner.homes.find(entry.user)
+    if home:
+        owner.schedules.touch(home, entry.key.removeprefix(SCHEDULE_PREFIX))
+    return True
+
+
+def _next_run(user: str, rows: Rows, definition: ScheduleDefinition, catalog: Catalog) -> TaskSubmission:
     run = decide.submission(user, rows.name, definition)
+    is_recurring = not definition.timing.at_unix_ms
+    if is_recurring and not run.priority and not declared_priority(catalog, run.name):
+        run.priority = RECURRING_PRIORITY
     run.idempotency_key += f"/{definition.changed_unix_ms}/{rows.status.next_unix_ms}/{rows.status.runs}"
     return run
 
@@ -181,30 +230,8 @@ async def sync_loop(driver: Driver, owner: Owner, task: str) -> int:
     """Visit the schedules of a loop whose job has new times, and return how many users the loop runs for."""
     if find_loop(owner.context.catalog, task) is None:
         return 0
-    loop_users = owner.schedules.loop_users
-    if task not in loop_users:
-        loop_users[task] = set(owner.homes.by_name)
-    users = loop_users[task]
-
-    def sync(user: str) -> bool:
-        """Return whether the loop runs for a user."""
-        home = owner.homes.by_name.get(user)
-        if home is None or home.is_suspended or home.generation.is_erasing:
-            users.discard(user)  # Resuming visits every schedule.
-            return False
-        rows = owner.schedules.read_rows(home, task)
-        if rows.definition is None or not rows.definition.timing.is_loop:
-            users.discard(user)
-            return False
-        if not decide.is_adopted(rows):
-            owner.schedules.touch(home, task)
-        return not rows.status.is_paused
-
-    count = 0
-    for number, user in enumerate(list(users), 1):
-        if driver.apply(sync, user):
-            count += 1
-        if number % PAGE_ROWS == 0:
-            await asyncio.sleep(0)
-    loop_users[task] = {*users}  # A set that once had every user would keep that size.
-    return count
+    users = owner.schedules.users_of_loop(task)
+    throttle = WalkThrottle()
+    while not owner.is_closed and driver.apply(owner.schedules.read_loop_user, task, users):
+        await throttle.step()
+    return len(users.running)

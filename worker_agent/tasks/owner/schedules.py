@@ -9,8 +9,9 @@ so each time has at most one run, and runs never overlap.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import takewhile
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleStatus
 from coordinator.api.v1.state_pb2 import Mutation
@@ -22,9 +23,11 @@ from coordinator.features.schedules.loops import follow_job
 from coordinator.features.schedules.status import Rows
 from coordinator.features.tasks import model
 from worker_agent.data.state.writes import Accept
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.requests import VisitSchedule
 from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
@@ -44,22 +47,68 @@ class Visit:
     """Whether the schedule was touched meanwhile, and needs another visit."""
 
 
+@dataclass
+class LoopUsers:
+    """The users of one loop. They are read once for each version of its job, and visits then keep them up to date."""
+
+    unread: Iterator[IndexedKey]
+    running: set[str] = field(default_factory=set)
+    """Those who have enabled it, and have neither paused it nor been suspended."""
+
+    def note(self, home: Home, rows: Rows) -> None:
+        """Count a user according to the loop's schedule."""
+        is_enabled = rows.definition is not None and rows.definition.timing.is_loop
+        if is_enabled and not rows.status.is_paused and not home.is_suspended:
+            self.running.add(home.name)
+        else:
+            self.running.discard(home.name)
+
+
 class Schedules:
     """The schedules of one shard's users."""
 
-    def __init__(self, context: OwnerContext, *, table: TaskTable, timers: Timers) -> None:
+    def __init__(self, context: OwnerContext, *, homes: Homes, table: TaskTable, timers: Timers) -> None:
         self._context = context
         self._clock = context.clock
+        self._homes = homes
         self._table = table
         self._timers = timers
         self.visits: dict[Home, dict[str, Visit]] = {}
         """By home and name. A home without any is left out."""
-        self.loop_users: dict[str, set[str]] = {}
-        """By task, the users who may have enabled its loop. Visits add to them, and `sync_loop` removes the others."""
+        self.loop_users: dict[str, LoopUsers] = {}
+        """By task. `TaskNode.set_catalog` removes a loop whose job has changed."""
 
     def forget(self, home: Home) -> None:
         """Make a home's visits end without a write."""
         self.visits.pop(home, None)
+        self.leave_loops(home)
+
+    # Loops
+
+    def users_of_loop(self, task: str) -> LoopUsers:
+        """Return what is known of a loop's users. Call `read_loop_user` until it has read them all."""
+        if task not in self.loop_users:
+            key = SCHEDULE_PREFIX + task
+            self.loop_users[task] = LoopUsers(takewhile(lambda entry: entry.key == key, self._homes.walk(key)))
+        return self.loop_users[task]
+
+    def read_loop_user(self, task: str, users: LoopUsers) -> bool:
+        """Count a loop's next user, and have the schedule visited if its times are old. Return False at the end."""
+        entry = next(users.unread, None)
+        if entry is None:
+            return False
+        home = self._homes.find(entry.user)
+        if home and not home.is_suspended:  # Resuming visits every schedule.
+            rows = self.read_rows(home, task)
+            users.note(home, rows)
+            if not decide.is_adopted(rows):
+                self.touch(home, task)
+        return True
+
+    def leave_loops(self, home: Home) -> None:
+        """Stop counting a user who is suspended or erased."""
+        for users in self.loop_users.values():
+            users.running.discard(home.name)
 
     # Reading
 
@@ -127,7 +176,7 @@ class Schedules:
         if name not in self.visits_of(home):  # Its user has been erased.
             return
         if name in self.loop_users:
-            self.loop_users[name].add(home.name)
+            self.loop_users[name].note(home, rows)
 
         now_ms = self._clock.wall_ms()
         old_timer_ms = status.timer_unix_ms

@@ -25,6 +25,9 @@ from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.home import Home
 
+RESERVED = "~"
+"""Starts the names of the secrets that the cluster itself keeps for a user. They sort after all names of the user."""
+_ROWS_MAX = 1_000
 _KEY_NUMBER_BYTES = 2
 _TIME_BYTES = 6
 _NONCE_BYTES = 12
@@ -71,11 +74,10 @@ class Secrets:
     def put(self, home: Home, name: str, value: bytes) -> None:
         """Create or replace a secret."""
         check_user_id(home.user)
-        key = _row_key(home, name)
-        is_new = home.get(key) is None
-        if is_new and len(home.keys(SECRET_PREFIX, SECRETS_MAX)) == SECRETS_MAX:
+        is_new = home.get(_row_key(home, check_name(name))) is None
+        if is_new and len(self.list_secrets(home)) == SECRETS_MAX:
             raise InvalidRequest(f"user {home.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
-        home.put(key, self._encrypt(home, name, check_value(value), updated_ms=self._context.clock.wall_ms()))
+        self.store(home, name, check_value(value))
 
     def read(self, home: Home, name: str) -> str:
         """Return a secret's value, or "" if there is none.
@@ -84,16 +86,30 @@ class Secrets:
             Refused: Its row is not authentic.
             Unreachable: This worker lacks its key, as it may for a moment after a rotation.
         """
+        return self.load(home, check_name(name)).decode()
+
+    def store(self, home: Home, name: str, value: bytes | None) -> None:
+        """Encrypt and write a value under any name, also a reserved one. None deletes it."""
+        now_ms = self._context.clock.wall_ms()
+        row = None if value is None else self._encrypt(home, name, value, updated_ms=now_ms)
+        home.put(_row_key(home, name), row)
+
+    def load(self, home: Home, name: str) -> bytes:
+        """Return what `store` has written, or nothing. Raises like `read`."""
         value = home.get(_row_key(home, name))
         if value is None:
-            return ""
-        return self._decrypt(home, name, _SecretRow.parse(value)).decode()
+            return b""
+        return self._decrypt(home, name, _SecretRow.parse(value))
+
+    def names(self, home: Home, prefix: str, limit: int) -> list[str]:
+        """Return the first names with a prefix, without that prefix."""
+        return [key.removeprefix(SECRET_PREFIX + prefix) for key in home.keys(SECRET_PREFIX + prefix, limit)]
 
     def reencrypt(self, home: Home, counts: Reencryption) -> None:
         """Encrypt a user's secrets with the newest key, and add them to `counts`."""
         if home.generation.is_erasing:
             return
-        for key in home.keys(SECRET_PREFIX, SECRETS_MAX):
+        for key in home.keys(SECRET_PREFIX, _ROWS_MAX):
             name = key.removeprefix(SECRET_PREFIX)
             row = _SecretRow.parse(home.get(key) or b"")
             if row.key_number == self.newest_key_number():
@@ -114,13 +130,14 @@ class Secrets:
 
     def delete(self, home: Home, name: str) -> None:
         """Delete a secret, if it exists."""
-        home.put(_row_key(home, name), None)
+        self.store(home, check_name(name), None)
 
     def list_secrets(self, home: Home) -> list[Secret]:
         """Return the names and times of all secrets."""
         return [
             Secret(name=key.removeprefix(SECRET_PREFIX), updated_unix_ms=_SecretRow.parse(value).updated_unix_ms)
             for key, value in home.scan(SECRET_PREFIX, limit=SECRETS_MAX)
+            if not key.startswith(SECRET_PREFIX + RESERVED)
         ]
 
     def _encrypt(self, home: Home, name: str, value: bytes, *, updated_ms: int) -> bytes:
@@ -150,4 +167,4 @@ class Secrets:
 def _row_key(home: Home, name: str) -> str:
     if home.generation.is_erasing:
         raise being_erased(home.user)
-    return SECRET_PREFIX + check_name(name)
+    return SECRET_PREFIX + name

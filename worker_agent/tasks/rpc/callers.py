@@ -35,6 +35,7 @@ from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import USER
+from coordinator.features.threads.model import PHONE_THREAD
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading import queries
@@ -58,15 +59,22 @@ class Caller(NamedTuple):
     """For a grant, the user of its task and that user's generation."""
     issued_ms: float | None = None
     """When a user token was issued; infinity for a service token. With None, `check_access` checks nothing."""
+    is_webhook: bool = False
+    """Whether it is a gateway that vouches for a webhook or a phone call."""
 
     def check_access(self, home: Home) -> None:
         """Raise Unauthenticated for a token from before its user's erasure, or UserSuspended."""
         if self.issued_ms is None:
             return
         if self.issued_ms < home.generation.number:
-            raise Unauthenticated("the token was issued before its user was erased; get a new one")
+            raise Unauthenticated("the token was issued before its user was erased or restored; get a new one")
         if home.is_suspended:
             raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
+
+    def check_thread(self, thread: str) -> None:
+        """Raise Forbidden unless the caller may follow a thread, or stop and answer its turns. "" is no thread."""
+        if self.is_webhook and thread != PHONE_THREAD:
+            raise Forbidden(f"without a token, a gateway reaches only the thread {PHONE_THREAD!r} and its turns")
 
     def generation_of(self, user: str) -> int | None:
         """Return the user's generation in the caller's grant, or None if the caller has no grant for this user."""
@@ -117,7 +125,7 @@ class Caller(NamedTuple):
             self.scope.check_may_schedule("set a deadline of more than a day")
         definition = model.find_definition(catalog, submission.name)
         pipeline = catalog.pipelines.get(submission.name)
-        default = (pipeline and pipeline.priority) or definition.priority or model.DEFAULT_PRIORITY
+        default = model.declared_priority(catalog, submission.name) or model.DEFAULT_PRIORITY
         is_raised = 0 < submission.priority < default  # A lower number is more urgent, and 0 is unset.
         if is_raised and not self.scope.priority_max:
             raise Forbidden(f"the token may not raise the class of {submission.name}; omit `priority`")
@@ -151,6 +159,8 @@ class Caller(NamedTuple):
     @property
     def sender(self) -> str:
         """The `sender` that is recorded on this caller's signals."""
+        if self.is_webhook:  # It passes on the keys that the user presses in a call.
+            return USER
         return self.name if self.scope.user is None else USER
 
 
@@ -172,12 +182,15 @@ class Callers:
     ) -> Caller:
         """Return the caller of a method. Raises Unauthenticated or Forbidden.
 
-        `peer` is None without TLS. An instance can submit and await webhook tasks only where `constraints` is passed.
+        `peer` is None without TLS. An instance can vouch for a webhook only where `constraints` is passed.
         """
         if credential.is_webhook:
             if peer and peer.role is Role.INSTANCE:
                 require_webhooks(peer.id, constraints, self._settings)
-            return Caller("token", _name(peer))  # Like a service's token, it has no say in ids and parents.
+            # A suspended user's webhooks are still accepted. But their phone call, which follows a thread, must end.
+            is_call = method == "ReadThread"
+            # Like a service's token, it has no say in ids and parents.
+            return Caller("token", _name(peer), issued_ms=math.inf if is_call else None, is_webhook=True)
         if credential.HasField("token"):
             token = await self._tokens.authorize(credential.token, f"/coordinator.api.v1.TaskService/{method}")
             issued_ms: float | None = None  # An operator's token also reaches a suspended user.

@@ -10,16 +10,23 @@ from itertools import starmap
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
 from coordinator.common.model.errors import Refused
-from coordinator.features.tasks import model
+from coordinator.features.tasks import differences, model
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
+from worker_agent.tasks.owner.store.indexes import Index, prefix_of
 from worker_agent.tasks.owner.store.live import LiveTask
 
 CONCURRENT_HOMES = 50
+
+
+def _index_of(request: ResolveDeadLettersRequest) -> Index:
+    """Return the index that lists the request's tasks, unless they are in memory."""
+    if request.keep_replies:
+        return Index.WAITING
+    return Index.EXPIRED if request.expired else Index.FAILED
 
 
 class Resolution:
@@ -29,7 +36,7 @@ class Resolution:
         self._owners = owners
         self._driver = owners.driver
         self._request = request
-        self._index = Index.EXPIRED if request.expired else Index.FAILED
+        self._index = _index_of(request)
         self._response = ResolveDeadLettersResponse()
         self._refusals: list[Refused] = []
 
@@ -38,6 +45,7 @@ class Resolution:
         row = owner.table.current(home, row)
         if self._request.keep_replies:
             self._keep_replies(owner, home, row)
+            home.cut()
         elif row.task.state in model.REDRIVABLE_STATES:
             try:
                 if self._request.drop:
@@ -59,21 +67,15 @@ class Resolution:
         owners = await self._owners.confirmed()
         self._response.ranges.extend(ranges_of(owners))
         if self._request.keep_replies:
-            await self._keep_all_replies(owners)
-            return
-        if self._request.paused:
+            await self._keep_replies_in_memory(owners)
+        elif self._request.paused:
             for pool in self._owners.node.dispatcher.pools.values():
                 for entry in pool.obstacles.paused:
                     self._resume(entry)
             return
-        homes = [
-            (owner, home)
-            for owner in owners
-            for home in owner.homes.by_name.values()
-            if may_have_tasks(home, self._index)
-        ]
-        for start in range(0, len(homes), CONCURRENT_HOMES):
-            await asyncio.gather(*starmap(self._resolve_home, homes[start : start + CONCURRENT_HOMES]))
+        for owner in owners:
+            for group in self._driver.in_groups(owner.homes.having(prefix_of(self._index)), CONCURRENT_HOMES):
+                await asyncio.gather(*(self._resolve_home(owner, home) for home in group))
 
     def finish(self) -> ResolveDeadLettersResponse:
         """Return the response, or raise the first refusal. It has not kept the other tasks from being resolved."""
@@ -96,27 +98,35 @@ class Resolution:
                 self.resolve(owner, home, row)
         return next_after
 
-    async def _keep_all_replies(self, owners: Sequence[Owner]) -> None:
-        """Let the tasks go on that are paused with the request's difference. An owner has them all in memory."""
-        paused = {entry for pool in self._owners.node.dispatcher.pools.values() for entry in pool.obstacles.paused}
-        tasks = [(owner, entry) for owner in owners for entry in owner.table.entries.values() if entry in paused]
+    async def _keep_replies_in_memory(self, owners: Sequence[Owner]) -> None:
+        """Resolve the tasks that no index lists. The paused ones are all among them."""
+        tasks = [
+            (owner, entry)
+            for owner in owners
+            for entry in owner.table.entries.values()
+            if differences.may_concern(self._request.difference_id, entry.name)
+        ]
         for start in range(0, len(tasks), CONCURRENT_HOMES):
-            await asyncio.gather(*starmap(self._keep_replies_if_same, tasks[start : start + CONCURRENT_HOMES]))
+            await asyncio.gather(*starmap(self._resolve_entry, tasks[start : start + CONCURRENT_HOMES]))
 
-    async def _keep_replies_if_same(self, owner: Owner, entry: LiveTask) -> None:
+    async def _resolve_entry(self, owner: Owner, entry: LiveTask) -> None:
         def change() -> None:
             row = owner.table.row(entry.home, entry.id)
-            # It may have gone on or ended since it was listed.
-            is_paused = row and row.task.pauses and row.task.state not in model.FINAL_STATES
-            if row and is_paused and row.task.difference.id == self._request.difference_id:
-                self._keep_replies(owner, entry.home, row)
+            if row and row.task.state not in model.FINAL_STATES:  # It may have ended since it was listed.
+                self.resolve(owner, entry.home, row)
 
         await self._driver.ask(entry.home, change, is_change=True)
 
     def _keep_replies(self, owner: Owner, home: Home, row: TaskRow) -> None:
+        difference_id = self._request.difference_id
+        is_paused_by_it = row.task.pauses and row.task.difference.id == difference_id
+        is_named_by_id = not self._request.all
         try:
-            owner.keep_replies(home, row)
-            self._response.count += 1
+            if is_named_by_id or is_paused_by_it:
+                owner.keep_replies(home, row)
+                self._response.count += 1
+            elif owner.keep_replies_ahead(home, row, difference_id):
+                self._response.count += 1
         except Refused as error:
             self._refusals.append(error)
 

@@ -119,6 +119,7 @@ class FollowStream:
             if is_thread:
                 check_user(sent.thread.user)
                 caller.scope.check(sent.thread.user)
+                caller.check_thread(sent.thread.thread)
             place = key_hash(sent.thread.user) if is_thread else model.task_hash(sent.id)
             owner = self._owners.node.owner_at(place)
             if owner is None:
@@ -137,7 +138,13 @@ class FollowStream:
             failure = cast(CoordinatorError | None, confirmation.exception())
             self._refuse(sent.number, failure or error)
 
-        self._owners.driver.settle(owner.table.gate_of(sent.id)).add_done_callback(refuse)
+        driver = self._owners.driver
+        try:
+            home = driver.apply(owner.table.gate_of, sent.id)
+        except CoordinatorError as failure:
+            self._refuse(sent.number, failure)
+        else:
+            driver.settle(home).add_done_callback(refuse)
 
     def _follow(self, owner: Owner, sent: TaskSubscription, caller: Caller, method: str) -> None:
         follower: Subscriber

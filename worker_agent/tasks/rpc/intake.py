@@ -239,7 +239,8 @@ class Intake:
         for count, task_id in enumerate(task_ids, 1):
             owner = self._owners.node.owner_at(model.task_hash(task_id))
             if owner:
-                statuses.append((owner.table.gate_of(task_id), self._driver.apply(owner.queries.status_of, task_id)))
+                home = self._driver.apply(owner.table.gate_of, task_id)
+                statuses.append((home, self._driver.apply(owner.queries.status_of, task_id)))
             if count % STATUS_SLICE == 0:
                 await asyncio.sleep(0)
         await asyncio.gather(*map(self._driver.settle, {home for home, _ in statuses}))

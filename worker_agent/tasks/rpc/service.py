@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
+from coordinator.api.v1.connection_pb2 import OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadMatches, ThreadSearch
 from coordinator.common.model.errors import (
@@ -19,19 +20,22 @@ from coordinator.common.model.errors import (
     InvalidRequest,
     NotPrimary,
 )
-from coordinator.common.model.keys import key_hash
+from coordinator.common.model.keys import SECRET_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.grpc.handlers import Context
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
+from coordinator.features.connections.model import turn_of_state
 from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model, views
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender
-from coordinator.features.threads.model import check_title
+from coordinator.features.threads.model import PHONE_THREAD, check_title
 from worker_agent.data.state.writes import check_user
+from worker_agent.runtime.connections.http import revoke
 from worker_agent.tasks.owner import listing, resident_admin, scheduler
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
@@ -48,6 +52,9 @@ from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.telemetry.unserved import Unserved
 
 T = TypeVar("T")
+
+_PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "UpdateThread")
+"""What a gateway needs for a phone call, besides submitting and following. Each is limited to the call's thread."""
 
 REENCRYPTED_TOGETHER = 50
 """The users whose secrets are encrypted again in one event loop iteration."""
@@ -95,7 +102,11 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def _caller(self, request: Any, context: Context, method: str) -> Caller:
         _check_not_routed(request, [request.credential])
-        (caller,) = await self._callers.identify_each(caller_of(context), [request.credential], method, audits=False)
+        is_for_call = request.credential.is_webhook and method in _PHONE_CALL_METHODS
+        constraints = constraints_of_caller(context) if is_for_call else None
+        (caller,) = await self._callers.identify_each(
+            caller_of(context), [request.credential], method, constraints, audits=False
+        )
         if isinstance(caller, CoordinatorError):
             raise caller
         return caller
@@ -173,6 +184,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
 
         def cancel(owner: Owner, home: Home, row: TaskRow) -> task_pb2.TaskInfo:
+            caller.check_thread(row.task.thread)
             owner.cancel(home, row)
             return views.publish(owner.queries.describe(home, owner.table.current(home, row), request.id))
 
@@ -190,6 +202,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             set_sender(signal, caller.sender)
 
         def send(owner: Owner, home: Home, row: TaskRow) -> str:
+            caller.check_thread(row.task.thread)
             owner.signal(home, row, signal)
             return home.user
 
@@ -275,7 +288,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         homes = {each.homes.gate for each in owners}
         for task_id in task_ids():
             place = model.task_hash(task_id)
-            homes.update(each.table.gate_of(task_id) for each in owners if each.first_hash <= place <= each.last_hash)
+            for owner in owners:
+                if owner.first_hash <= place <= owner.last_hash:
+                    homes.add(self._driver.apply(owner.table.gate_of, task_id))
         await asyncio.gather(*map(self._driver.settle, homes))
 
     async def ListResidents(
@@ -354,15 +369,21 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not isinstance(prepared, _Search):  # Another worker has answered.
             return prepared
         # A cancelled call must not close the snapshot while the other thread reads it.
-        return task_pb2.SearchThreadsResponse(page=await asyncio.shield(prepared.run()))
+        return task_pb2.SearchThreadsResponse(page=await shield(prepared.run()))
 
     async def UpdateThread(
         self, request: task_pb2.UpdateThreadRequest, context: Context
     ) -> task_pb2.UpdateThreadResponse:
+        is_heard_in_call = request.thread == PHONE_THREAD and request.HasField("heard")
+        if request.credential.is_webhook and not is_heard_in_call:
+            raise Forbidden(f"without a token, a gateway may only report what was heard in the thread {PHONE_THREAD!r}")
+
         def update(owner: Owner, home: Home, scope: Scope) -> task_pb2.UpdateThreadResponse:
             head = owner.threads.get(home, request.thread, scope)
             if request.HasField("rewind"):
                 owner.rewinds.request(home, head, request.rewind, request.id)
+            elif request.HasField("heard"):
+                owner.transcripts.add_heard(home, head, request.heard)
             else:
                 owner.transcripts.set_title(home, head, check_title(request.title))
             head = owner.threads.get(home, request.thread, scope)
@@ -417,16 +438,55 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         for owner in owners:
             if owner.secrets.newest_key_number() < request.key_number:
                 raise NotPrimary(f"worker {self._owners.worker_id} has not received the new key yet")
-            # A home with a secret never leaves memory. One that arrives from now on is written with the new key.
-            homes = list(owner.homes.by_name.values())
-            for start in range(0, len(homes), REENCRYPTED_TOGETHER):
+            # A secret that arrives from now on is written with the new key.
+            for group in self._driver.in_groups(owner.homes.having(SECRET_PREFIX), REENCRYPTED_TOGETHER):
                 self._owners.check_writable(owner)
-                group = homes[start : start + REENCRYPTED_TOGETHER]
                 changes = [self._driver.ask(home, partial(owner.secrets.reencrypt, home, counts)) for home in group]
                 await asyncio.gather(*changes)
         return task_pb2.ReencryptSecretsResponse(
             ranges=ranges_of(owners), reencrypted=counts.reencrypted, unreadable=counts.unreadable
         )
+
+    async def ListConnections(
+        self, request: task_pb2.ListConnectionsRequest, context: Context
+    ) -> task_pb2.ListConnectionsResponse:
+        def list_connections(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListConnectionsResponse:
+            _check_may_use_secrets(scope)
+            return task_pb2.ListConnectionsResponse(connections=[each.info for each in owner.connections.grants(home)])
+
+        return await self._with_home(request, context, "ListConnections", list_connections)
+
+    async def DeleteConnection(
+        self, request: task_pb2.DeleteConnectionRequest, context: Context
+    ) -> task_pb2.DeleteConnectionResponse:
+        deleted = OAuthGrant()  # It stays empty on a worker that only passes the call on.
+
+        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteConnectionResponse:
+            _check_may_use_secrets(scope)
+            deleted.CopyFrom(owner.connections.delete(home, request.name))
+            return task_pb2.DeleteConnectionResponse()
+
+        response = await self._with_home(
+            request, context, "DeleteConnection", delete, is_change=True, audit_action=audit.DELETE_CONNECTION_ACTION
+        )
+        if deleted.HasField("revocation"):
+            response.revocation_problem = await shield(revoke(deleted))
+        return response
+
+    async def ReceiveAuthorization(
+        self, request: task_pb2.ReceiveAuthorizationRequest, context: Context
+    ) -> task_pb2.ReceiveAuthorizationResponse:
+        if not request.is_routed or not request.credential.is_webhook:
+            raise InvalidRequest("ReceiveAuthorization needs `is_routed` and a gateway's credential")
+        constraints = constraints_of_caller(context)
+        caller = await self._callers.identify(
+            caller_of(context), request.credential, "ReceiveAuthorization", constraints
+        )
+
+        def receive(owner: Owner, home: Home, row: TaskRow) -> task_pb2.ReceiveAuthorizationResponse:
+            return owner.connections.receive(home, row.task, request)
+
+        return await self._with_task(caller, turn_of_state(request.state), receive, is_change=True)
 
     async def ResolveDeadLetters(
         self, request: task_pb2.ResolveDeadLettersRequest, context: Context
@@ -446,7 +506,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     ) -> task_pb2.GetPoolStatsResponse:
         if not request.is_routed:
             return await self._router.stats(request.pool)
-        ranges = ranges_of(await self._owners.confirmed())
+        ranges = ranges_of([each for each in await self._owners.confirmed() if each.homes.is_counted])
         pools = [each for each in self._owners.stats() if request.pool in ("", each.pool)]
         return task_pb2.GetPoolStatsResponse(pools=pools, ranges=ranges)
 

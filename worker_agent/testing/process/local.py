@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.api.v1 import task_pb2
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.model import ERROR_CHARS_MAX
 from worker_agent.errors import NeedsResident, Released, Suspended, user_facing
 from worker_agent.handler.commands import AnnounceMessage, HandlerResult, RunResult
@@ -47,7 +48,9 @@ class LocalProcess:
         """What a handler raises is put into `errors`, by its task's id."""
         self.temporary = tempfile.gettempdir()
         self.retired = asyncio.Event()
+        self.id = "local"
         self.task_names = frozenset(app.handlers)
+        self.last_attempts: list[RunningAttempt] = []
         self._app = app
         self._runner = runner
         self._connect = connect
@@ -61,6 +64,10 @@ class LocalProcess:
         return self
 
     async def pick_isolated(self, user: str) -> LocalProcess:
+        """See `Processes`."""
+        return self
+
+    async def pick_for_group(self, group_id: str) -> LocalProcess:
         """See `Processes`."""
         return self
 
@@ -80,7 +87,7 @@ class LocalProcess:
         started_s = time.monotonic()
         handler = asyncio.create_task(self._run_handler(self._connect(attempt), invocation))
         try:
-            outcome = await asyncio.shield(handler)
+            outcome = await shield(handler)
         except asyncio.CancelledError:
             handler.cancel()
             self._runner.unblock_threads(handler)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, cast
 
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.tasks.model_calls import ModelCall
 from worker_agent.errors import Throttled
 from worker_agent.runtime import requests
@@ -70,7 +71,7 @@ class Transport:
         work.add_done_callback(self._forget)
         if isinstance(request, requests.Append) and request.is_lazy:
             return resolved(None)
-        reply = asyncio.shield(work)
+        reply = shield(work)
         if isinstance(request, requests.Result | requests.Wait | requests.Linger):  # Only waits can be interrupted.
             reply.add_done_callback(lambda _: work.cancel())
         return reply

@@ -7,7 +7,8 @@ costs nothing, which makes it cheap to find out what the model takes. Each remed
     too long                PDFs as text; half as many tokens, again and again
     any other bad request   PDFs as text; no files from earlier turns; no two messages of one role in a row
 
-All this happens inside the call's step, so a replay does not depend on it.
+All this happens inside the call's step, so a replay does not depend on it. Later turns go without the files that a bad
+request has cost (../refused.py).
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from typing import Any, TypeAlias
 
 from coordinator.features.threads.budget import FILE_TOKENS, MESSAGE_TOKENS, fair_share, first_kept, text_tokens
 from coordinator.features.threads.history import LEFT_OUT, SUMMARY_OPENING
-from worker_agent.runtime.llm.documents import PDF_TYPE, PdfTexts
+from worker_agent.runtime.llm.documents import PDF_TYPE, DocumentTexts
 from worker_agent.runtime.llm.errors import ModelRefusal
 from worker_agent.runtime.llm.messages import Reply, shortened
+from worker_agent.runtime.llm.refused import RefusedParts, file_digest
 
 Json: TypeAlias = dict[str, Any]
 
@@ -43,11 +45,22 @@ class Fitting:
         takes_documents: False if the model is known to take no PDFs.
         budget_tokens: The room for the messages other than instructions, or 0 if it is unknown.
         on_too_long: Is told the estimated tokens of each conversation that was too long.
+        known_refusals: What earlier attempts have learned.
+        on_refused: Is told what this one has learned.
     """
 
     def __init__(
-        self, pdf_texts: PdfTexts, *, takes_documents: bool, budget_tokens: int, on_too_long: Callable[[int], None]
+        self,
+        pdf_texts: DocumentTexts,
+        *,
+        takes_documents: bool,
+        budget_tokens: int,
+        on_too_long: Callable[[int], None],
+        known_refusals: RefusedParts,
+        on_refused: Callable[[RefusedParts], None],
     ) -> None:
+        self._known_refusals = known_refusals
+        self._on_refused = on_refused
         self._pdf_texts = pdf_texts
         self._on_too_long = on_too_long
         self._budget_tokens = budget_tokens
@@ -58,11 +71,14 @@ class Fitting:
     async def ask(self, messages: list[Json], send: Callable[[list[Json]], Awaitable[Reply]]) -> Reply:
         """Return the reply to as much of a conversation as the model accepts. Raises what `send` raises."""
         fitted = await self._fit(messages)
+        bad_request: list[Json] = []
         while True:
             try:
-                return await send(fitted)
+                reply = await send(fitted)
             except ModelRefusal as refusal:
                 refused = fitted
+                if not refusal.is_too_long:
+                    bad_request = bad_request or refused
                 for remedy in self._remedies(refusal, refused):
                     fitted = await self._fit(messages)
                     if fitted != refused:
@@ -70,6 +86,21 @@ class Fitting:
                         break
                 else:
                     raise
+            else:
+                self._on_refused(self._changed_files(bad_request))
+                return reply
+
+    def _changed_files(self, refused: list[Json]) -> RefusedParts:
+        """Return the files of a refused request that the remedies have replaced."""
+        changed = RefusedParts()
+        last_start = _start_of_last_turn(refused)
+        for index, message in enumerate(refused):
+            for file in filter(_is_file, _parts(message)):
+                if _pdf_of(file) and not self._takes_documents:
+                    changed.pdfs_as_text.add(file_digest(file))
+                elif index < last_start and not self._takes_earlier_files:
+                    changed.files_left_out.add(file_digest(file))
+        return changed
 
     def _remedies(self, refusal: ModelRefusal, refused: list[Json]) -> Iterator[str]:
         """Apply one more remedy for each item that is taken, and describe it."""
@@ -95,11 +126,11 @@ class Fitting:
         yield "with consecutive messages of one role joined"
 
     async def _fit(self, messages: list[Json]) -> list[Json]:
-        if not self._takes_documents:
+        if not self._takes_documents or self._known_refusals.pdfs_as_text:
             messages = [await self._with_pdf_texts(each) if _parts(each) else each for each in messages]
-        if not self._takes_earlier_files:
+        if not self._takes_earlier_files or self._known_refusals.files_left_out:
             start = _start_of_last_turn(messages)
-            messages = [*map(_without_files, messages[:start]), *messages[start:]]
+            messages = [*map(self._without_files, messages[:start]), *messages[start:]]
         if self._budget_tokens:
             messages = within_budget(messages, self._budget_tokens)
         if not self._takes_repeated_roles:
@@ -110,7 +141,10 @@ class Fitting:
         parts = []
         for part in _parts(message):
             encoded = _pdf_of(part)
-            if not encoded:
+            needs_text = encoded and (
+                not self._takes_documents or file_digest(part) in self._known_refusals.pdfs_as_text
+            )
+            if not needs_text:
                 parts.append(part)
                 continue
             try:
@@ -120,6 +154,17 @@ class Fitting:
             label = f"[Attached file {part['file'].get('filename') or 'without a name'} ({PDF_TYPE})]"
             parts.append({"type": "text", "text": f"{label}\n{await self._pdf_texts.text_of(pdf)}"})
         return message | {"content": parts}
+
+    def _without_files(self, message: Json) -> Json:
+        def is_left_out(file: Json) -> bool:
+            return not self._takes_earlier_files or file_digest(file) in self._known_refusals.files_left_out
+
+        if not _parts(message):
+            return message
+        note = {"type": "text", "text": FILE_LEFT_OUT}
+        return message | {
+            "content": [note if _is_file(each) and is_left_out(each) else each for each in _parts(message)]
+        }
 
 
 def within_budget(messages: list[Json], budget_tokens: int) -> list[Json]:
@@ -198,14 +243,8 @@ def _pdf_of(part: Any) -> str:
     return ""
 
 
-def _without_files(message: Json) -> Json:
-    def is_file(part: Any) -> bool:
-        return isinstance(part, dict) and part.get("type") in _FILE_PARTS
-
-    if not any(map(is_file, _parts(message))):
-        return message
-    note = {"type": "text", "text": FILE_LEFT_OUT}
-    return message | {"content": [note if is_file(each) else each for each in _parts(message)]}
+def _is_file(part: Any) -> bool:
+    return isinstance(part, dict) and part.get("type") in _FILE_PARTS
 
 
 def _with_alternating_roles(messages: Sequence[Json]) -> list[Json]:

@@ -158,6 +158,10 @@ def _effort(request: ChatRequest, *, name: ModelName, profile: ModelProfile, def
     """Return how hard the model is to think."""
     if request.effort is not None:
         return request.effort
+    if request.is_for_caller:
+        if profile.get("thinking_always_enabled"):
+            return "low"
+        return NO_THINKING if profile.get("thinking_enabled_by_default") else PROVIDERS_EFFORT
     if defaults.effort != "auto":
         return defaults.effort if request.model == defaults.model else PROVIDERS_EFFORT
 

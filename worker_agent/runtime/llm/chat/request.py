@@ -89,6 +89,8 @@ class ChatRequest:
     """Items of Pydantic AI's `ModelSettings`."""
     extra_body: dict[str, Any]
     """Fields that only one API has."""
+    is_for_caller: bool = False
+    """Whether somebody on the phone waits for the reply."""
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> ChatRequest:

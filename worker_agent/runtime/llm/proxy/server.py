@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent.errors import Throttled
@@ -191,7 +192,7 @@ class Proxy:
         call = asyncio.create_task(self._answer(request), context=self._context.copy())
         self._calls.add(call)
         call.add_done_callback(self._calls.discard)
-        return await asyncio.shield(call)
+        return await shield(call)
 
     def _is_authorized(self, request: web.BaseRequest) -> bool:
         bearer_token = request.headers.get("Authorization", "").removeprefix("Bearer ")

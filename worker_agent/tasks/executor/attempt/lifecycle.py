@@ -32,12 +32,14 @@ from worker_agent.tasks.executor.attempt.messages import (
     result_of_handler,
     with_model_usage,
 )
+from worker_agent.tasks.executor.attempt.permits import AttemptPermits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
 from worker_agent.tasks.executor.attempt.server import RequestServer
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.attempt.waits import AttemptWaits
 from worker_agent.tasks.executor.holder import Held
+from worker_agent.tasks.executor.isolation import next_crash_group
 from worker_agent.tasks.executor.link import DEADLINE_SLACK_MS, OwnerLink
 from worker_agent.tasks.executor.process import AttemptProcess
 from worker_agent.tasks.executor.usage import AttemptUsage
@@ -108,6 +110,13 @@ class ExecutorAttempt:
                 reporter=self._reporter,
                 waits=self._waits,
             )
+        self._permits: AttemptPermits | None = None
+        """Only an attempt of an elastic pool needs any. A resident has its memory instead."""
+        capacity = services.capacity
+        if capacity and assignment.pool in capacity.elastic_pools and not self.resident:
+            self._permits = AttemptPermits(
+                state, capacity, waits=self._waits, limit=self._limit, reporter=self._reporter
+            )
         self._server = RequestServer(
             state,
             services,
@@ -119,6 +128,7 @@ class ExecutorAttempt:
             reporter=self._reporter,
             waits=self._waits,
             resident=self.resident,
+            permits=self._permits,
             stop=self._stop_with,
         )
 
@@ -168,6 +178,9 @@ class ExecutorAttempt:
         finally:
             self._state.has_ended = True
             self._waits.close()
+            self._limit.close()
+            if self._permits:
+                self._permits.close()
             if self.resident:
                 self.resident.release_memory()
 
@@ -179,7 +192,8 @@ class ExecutorAttempt:
                 return Ending(state.stopped)
             self._is_cancellable = True
             try:
-                process = await self._acquire_process()
+                with self._limit.paused(refund_s=0):  # A wait for a permit starts the limit, for the deadline's sake.
+                    process = await self._acquire_process()
             except (QuotaTooSmall, QuotaExceeded):  # Every other instance would refuse the task too.
                 raise
             except CoordinatorError as error:  # This instance is at fault, so the task loses no attempt.
@@ -201,6 +215,10 @@ class ExecutorAttempt:
     async def _acquire_process(self) -> AttemptProcess:
         """Wait for the attempt's quotas or memory, and return the process in which to run it."""
         assignment = self._assignment
+        # The permits protect the shared processes. An attempt that waits for another process must not hold one.
+        is_isolated = assignment.isolate or assignment.HasField("crash_group")
+        if self._permits and not is_isolated:
+            await self._permits.take_for_start()
         if self.resident:
             await self.resident.admit()
         else:
@@ -218,6 +236,8 @@ class ExecutorAttempt:
                 awaited.ask_to_leave()  # The turn then waits until the resident has started on the new version.
         if assignment.isolate:
             return await self._services.supervisor.pick_isolated(self.user)
+        if assignment.HasField("crash_group"):
+            return await self._services.supervisor.pick_for_group(assignment.crash_group.id)
         return await self._services.supervisor.pick(assignment.pool)
 
     def _may_run_on_old_code(self, process: AttemptProcess) -> bool:
@@ -235,7 +255,7 @@ class ExecutorAttempt:
         try:
             handled, changes = await process.run(self, invocation_of(self._assignment))
         except ChannelClosed:
-            return Ending(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason))
+            return Ending(self._result_of_crash(process))
         finally:
             self._limit.close()
             if state.sandbox:
@@ -243,6 +263,15 @@ class ExecutorAttempt:
         result = result_of_handler(handled, has_late_child=self.link.has_late_child)
         has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         return Ending(result, changes if has_succeeded else None)
+
+    def _result_of_crash(self, process: AttemptProcess) -> AttemptResult:
+        suspects = process.last_attempts
+        if self not in suspects:  # It came just after the end.
+            suspects = [*suspects, self]
+        group = next_crash_group(
+            self._assignment, process_id=process.id, position=suspects.index(self), suspects=len(suspects)
+        )
+        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason, crash_group=group)
 
     def _complete_record(self, result: AttemptResult) -> None:
         """Add what is known only at the end to the log, the result and the report."""
@@ -277,10 +306,12 @@ class ExecutorAttempt:
         if self.resident:
             self.leave()
         else:
+            self._leave_if_queued()
             self.waiter.stop_idling()
 
     def leave(self) -> None:
         """Start no new step, and suspend instead of waiting in memory. The task is released once its steps finish."""
+        self._leave_if_queued()
         self.waiter.leave()
         if not self.resident:
             return
@@ -290,6 +321,10 @@ class ExecutorAttempt:
         if self.resident.has_started:
             self.resident.ask_to_leave()
         else:
+            self.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "its start was called off")
+
+    def _leave_if_queued(self) -> None:
+        if self._permits and self._permits.is_awaiting_start:
             self.stop(task_pb2.ATTEMPT_OUTCOME_RELEASED, "its start was called off")
 
     def _stop_with(self, result: AttemptResult) -> None:
@@ -353,7 +388,7 @@ class ExecutorAttempt:
         """End the attempt, unless a running step has a longer timeout of its own. No step outlasts the deadline."""
         assignment = self._assignment
         process = self._state.process
-        is_at_deadline = 0 < assignment.deadline_unix_ms <= self._clock.wall_ms() + DEADLINE_SLACK_MS
+        is_at_deadline = 1000 * self._limit.deadline.left_s() <= DEADLINE_SLACK_MS
         unrepeatable_step = ""
         if process and not is_at_deadline:
             left_s, unrepeatable_step = await process.handle_timeout(self)

@@ -26,6 +26,11 @@ class ProviderWaits:
         self._reporter = reporter
         self._calls: set[int] = set()
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether any call is between its first failure and its last try."""
+        return bool(self._calls)
+
     async def wait(self, request: AwaitProvider) -> bool:
         """Return True after the delay, or False as soon as it is known that the call must not wait."""
         if self._waiter.must_not_idle or not self._pool.admit_provider_wait(self._held):

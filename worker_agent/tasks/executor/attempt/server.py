@@ -14,7 +14,7 @@ from typing import Any, assert_never
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptRequest, AttemptResult
 from coordinator.api.v1.thread_pb2 import TurnUsage
-from coordinator.common.model.errors import QuotaExceeded, Refused, TaskCancelled
+from coordinator.common.model.errors import GrantExpired, QuotaExceeded, Refused, TaskCancelled
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.tasks.router import task_result
 from worker_agent.quotas.attempt import AttemptQuotas, BudgetSpent
@@ -42,6 +42,8 @@ from worker_agent.runtime.requests import (
     Now,
     OpenBlob,
     ReadBlobPart,
+    ReadBrowserProfile,
+    ReadConnection,
     ReadJournal,
     ReadKeys,
     ReadLog,
@@ -68,10 +70,13 @@ from worker_agent.runtime.requests import (
     UseNetwork,
     Wait,
     WriteBlobPart,
+    WriteBrowserProfile,
+    WriteConnection,
 )
 from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.tasks.executor.attempt.log import AttemptLog
 from worker_agent.tasks.executor.attempt.messages import with_model_usage
+from worker_agent.tasks.executor.attempt.permits import AttemptPermits
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.resident import ResidentAttempt
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
@@ -100,6 +105,7 @@ class RequestServer:
         reporter: Reporter,
         waits: AttemptWaits,
         resident: ResidentAttempt | None,
+        permits: AttemptPermits | None,
         stop: Callable[[AttemptResult], None],
     ) -> None:
         self._state = state
@@ -114,6 +120,7 @@ class RequestServer:
         self._waits = waits
         self._waiter = waits.waiter
         self._resident = resident
+        self._permits = permits
         self._stop = stop
         self._may_be_full = state.assignment.may_be_full
         """Whether the user's state may have no room for a commit. See `_check_room`."""
@@ -163,6 +170,9 @@ class RequestServer:
             response = await self._route(request)
             self.inputs.observe(request, response)
             return response
+        except GrantExpired as error:  # The cluster is at fault, so the handler must not see it as a step's failure.
+            self._stop(AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=str(error)))
+            raise TaskCancelled(str(error)) from None
         finally:
             self._in_progress.remove(call)
 
@@ -189,7 +199,9 @@ class RequestServer:
                 return await self._link.serve(request)
             case Submit() | CheckSubmission() | SendSignal() | ReadSecret():
                 return await self._link.serve(request)
-            case ReadThread() | ListThreads() | SearchThreads():
+            case ReadThread() | ListThreads() | SearchThreads() | ReadConnection() | WriteConnection():
+                return await self._link.serve(request)
+            case ReadBrowserProfile() | WriteBrowserProfile():
                 return await self._link.serve(request)
             case TakePending() | StopForMessage():
                 return await self._serve_inbox(request)
@@ -329,6 +341,8 @@ class RequestServer:
     ) -> Response:
         match request:
             case AwaitProvider():
+                if self._permits and not self._permits.may_await_provider():
+                    return request.respond(False)
                 return request.respond(await self._waits.provider.wait(request))
             case EndProviderWait(call):
                 self._waits.provider.end(call)
@@ -394,7 +408,19 @@ class RequestServer:
                 parent=state.process.temporary,
                 assignment=state.assignment,
             )
-        return await state.sandbox.serve(request)
+        if self._permits is None or isinstance(request, FreezeSandbox):
+            return await state.sandbox.serve(request)
+        if isinstance(request, StopSandbox):
+            try:
+                return await state.sandbox.serve(request)
+            finally:
+                self._permits.release_sandbox()
+        try:
+            await self._permits.take_sandbox()
+            return await state.sandbox.serve(request)
+        except BaseException:  # It has not started.
+            self._permits.release_sandbox()
+            raise
 
     async def _wait_until_exclusive(self) -> float:
         """Wait until no other copy of the resident can use the network, and return for how many seconds that holds."""

@@ -18,6 +18,7 @@ from worker_agent.runtime.workspace.serving import AttemptSandbox
 from worker_agent.sandbox.service import Sandboxes
 from worker_agent.tasks.executor.blobs import BlobRouter
 from worker_agent.tasks.executor.cache_versions import Versions
+from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.holder import Held, Holder
 from worker_agent.tasks.executor.process import AttemptProcess
 from worker_agent.tasks.executor.residents import MemoryReservation, Residents
@@ -32,6 +33,8 @@ class Processes(Protocol):
     async def pick(self, pool: str) -> AttemptProcess: ...
 
     async def pick_isolated(self, user: str) -> AttemptProcess: ...
+
+    async def pick_for_group(self, group_id: str) -> AttemptProcess: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +52,8 @@ class Services:
     residents: Residents
     recorded: RecordedMetrics
     terminal: Terminal | None = None
+    capacity: Capacity | None = None
+    """None if nothing is bounded."""
     in_memory_s: Callable[[Wait, int, int], float] = in_memory_s
     idle_attempts: set[Held] = field(default_factory=set)
     """The attempts that wait in memory. The more there are, the sooner the next one is suspended."""

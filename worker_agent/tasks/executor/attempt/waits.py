@@ -60,10 +60,20 @@ class AttemptWaits:
         """Whether the attempt needs no slot, because it is idle, awaits a child or runs a resident."""
         return self._awaited_children > 0 or self._state.reservation is not None or self.waiter.is_idle
 
+    @property
+    def awaits_provider(self) -> bool:
+        """Whether a model call is waiting out an outage."""
+        return self._provider is not None and self._provider.has_calls
+
     def update_slot(self) -> None:
         """Free the slot, or take it again, after `is_waiting` has changed."""
         if not self._state.has_ended:
             self._holder.set_has_slot(self._state.held, not self.is_waiting)
+            capacity = self._services.capacity
+            if capacity:  # Its permits do not count while it waits.
+                capacity.memory.grant()
+                capacity.threads.grant()
+                capacity.sandboxes.grant()
 
     def close(self) -> None:
         """Free the slot for good."""

@@ -148,6 +148,15 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
     )
 
 
+def last_user_text(request: ChatRequest) -> str:
+    """Return the text of the last message, or "" unless that is the user's."""
+    last = request.messages[-1]
+    if last.role != "user" or last.content is None:
+        return ""
+    text, _ = _split(last)
+    return text
+
+
 def _match_fields(request: ChatRequest, task: str, parameters: Container[str]) -> tuple[dict[str, object], list[str]]:
     """Return the request's further fields that the task takes, and the names of those that it ignores."""
     arguments: dict[str, object] = {}

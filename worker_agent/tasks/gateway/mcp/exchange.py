@@ -38,6 +38,7 @@ from coordinator.common.model.errors import (
     TaskFinished,
     TaskNotFound,
 )
+from coordinator.common.runtime.shielding import shield
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
@@ -246,7 +247,7 @@ class Exchange:
             is_closed = transport is None or transport.is_closing()
             if self._is_modern and is_closed and not self._is_answered:
                 with suppress(CoordinatorError):
-                    await asyncio.shield(self._router.cancel(task_id))
+                    await shield(self._router.cancel(task_id))
 
     async def _events(self, task_id: str, progress_token: str | int | None) -> AsyncGenerator[bytes, None]:
         # Clients before 2025-11-25 fail on an event without data.

@@ -25,7 +25,7 @@ def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) 
     sent.name = task.name
     sent.user = task.user
     sent.pool = task.pool
-    sent.priority = task.priority
+    sent.priority = attempt.entry.priority
     sent.arguments = journal.read_arguments(attempt.home, row)
     sent.timeout_s = task.timeout_s
     sent.submitted_unix_ms = task.submitted_unix_ms
@@ -53,6 +53,8 @@ def _add_history(sent: TaskAssignment, attempt: OwnerAttempt) -> None:
     task = attempt.task
     row = attempt.row
     sent.isolate = task.isolate
+    if row.HasField("crash_group"):
+        sent.crash_group.CopyFrom(row.crash_group)
     sent.restarts = task.restarts
     sent.pauses = task.pauses
     if task.pending_app_version == task.attempts[-1].app_version:

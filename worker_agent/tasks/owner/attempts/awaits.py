@@ -82,7 +82,13 @@ class Awaits:
         return task_id in attempt.ended_ids
 
     def _watch_letter(self, attempt: OwnerAttempt, task_id: str) -> Letter:
-        return self._permissions.sign(attempt, Letter(watch=task_id, run_unix_ms=attempt.task.run_unix_ms))
+        letter = Letter(watch=task_id)
+        task = attempt.task
+        # After a clock is set back, a child can seem to have failed before its parent's first run.
+        is_redriven = task.run_unix_ms != task.submitted_unix_ms
+        if is_redriven:
+            letter.run_unix_ms = task.run_unix_ms
+        return self._permissions.sign(attempt, letter)
 
     def _send(self, attempt: OwnerAttempt, letter: Letter) -> None:
         """Deliver a `watch` letter. It needs no outbox row, because a new owner is asked again."""

@@ -209,6 +209,8 @@ class Leases:
         is_resident = entry.is_resident
         if is_resident:
             self._residents.on_attempt_end(entry, task, result)
+            if attempt.report.resident.state == "idle":  # It returns to a shared process, so the crash must count.
+                result.ClearField("crash_group")
         elif result.resident:
             result = self._residents.check_wait(entry.home, result, task.attempts[-1].app_version)
         elif result.budget_renews_unix_ms and self._budgets.is_awaited_by_user(task):
@@ -223,7 +225,7 @@ class Leases:
             was_idle=bool(attempt.report.idle_since_unix_ms),
         )
         if is_resident:
-            adjust_retry(task, attempt.report.resident.state)
+            adjust_retry(row, attempt.report.resident.state)
 
         self._table.remember(row)  # Without its attempt, a lookup would find the older, stored row.
         if task.state == lifecycle.WAITING:
@@ -234,6 +236,8 @@ class Leases:
         if result.budget_renews_unix_ms:
             for turn_id in self._budgets.turns_behind(entry):
                 self._end_over_budget(entry.home, turn_id, result.budget_renews_unix_ms)
+        if is_resident:
+            self._residents.restart_if_awaited(entry)
 
     def _end_over_budget(self, home: Home, turn_id: str, renews_unix_ms: int) -> None:
         """End a turn that waits for a task which is over budget, and cancel its children as a Stop would."""

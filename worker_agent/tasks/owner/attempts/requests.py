@@ -25,9 +25,11 @@ from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.waits import USER, check_signal_form, set_sender
 from worker_agent.data.state import writes
 from worker_agent.data.state.limits import HOW_TO_FREE, Refusals
+from worker_agent.tasks.owner import browser_profiles
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
+from worker_agent.tasks.owner.connections import Connections
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.secrets import Secrets
@@ -52,6 +54,7 @@ class Requests:
         messages: Messages,
         threads: ThreadReader,
         secrets: Secrets,
+        connections: Connections,
         awaits: Awaits,
         children: Children,
         permissions: Permissions,
@@ -61,6 +64,7 @@ class Requests:
         self._messages = messages
         self._threads = threads
         self._secrets = secrets
+        self._connections = connections
         self._awaits = awaits
         self._children = children
         self._permissions = permissions
@@ -106,6 +110,16 @@ class Requests:
                 return AttemptReply(thread_list=self._threads.list_threads(home, request.list_threads, Scope()))
             case "read_secret":
                 return AttemptReply(secret=self._secrets.read(home, request.read_secret))
+            case "read_connection":
+                return AttemptReply(connection=self._connections.read(home, request.read_connection))
+            case "write_connection":
+                self._connections.write(home, request.write_connection)
+                return AttemptReply()
+            case "reads_browser_profile":
+                return AttemptReply(browser_profile=browser_profiles.read(self._secrets, home))
+            case "write_browser_profile":
+                browser_profiles.write(self._secrets, home, request.write_browser_profile)
+                return AttemptReply()
             case "checks_room":
                 self._check_room(attempt)
                 return AttemptReply()

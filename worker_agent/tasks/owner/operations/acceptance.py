@@ -12,6 +12,7 @@ from worker_agent.data.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.owner import admission
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import Messages
@@ -43,6 +44,7 @@ class Acceptance:
         turns: Turns,
         rewinds: Rewinds,
         withdrawals: Withdrawals,
+        codes: Codes,
         notices: ChannelNotices,
     ) -> None:
         self._context = context
@@ -55,6 +57,7 @@ class Acceptance:
         self._turns = turns
         self._rewinds = rewinds
         self._withdrawals = withdrawals
+        self._codes = codes
         self._notices = notices
 
     def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
@@ -63,6 +66,8 @@ class Acceptance:
         A submission with `is_check` is only validated. One with `is_committed` comes from a task that has already
         committed, so the checks of storage, queue size and deadline are skipped. The submissions of one batch pass the
         same `now_ms` as their submission time.
+
+        A message that is the code which a turn waits for starts no task. The submission then gets that turn's id.
 
         Raises:
             InvalidRequest, QueueFull, Overloaded: It is refused.
@@ -82,6 +87,10 @@ class Acceptance:
             return False
         if home.is_suspended and row.traits.is_refused_while_suspended:
             raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
+        answered_turn = self._codes.answer(home, submission) if submission.thread else ""
+        if answered_turn:
+            submission.id = answered_turn
+            return False
 
         task = row.task
         entry = LiveTask(task, home, self._table.source)

@@ -11,8 +11,10 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused, TaskFinished
+from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.tasks import differences, model
 from coordinator.features.tasks.waits import check_room, is_awaited
+from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner import admission, lifecycle, questions
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement
@@ -139,8 +141,18 @@ class Control:
             self._table.save(home, row)
 
     def redrive(self, home: Home, row: TaskRow) -> None:
-        """Queue a dead letter or an expired task again. Raises Refused if its schedule has an unfinished run."""
+        """Queue a dead letter or an expired task again.
+
+        Raises:
+            Refused: It is a system user's, or its schedule has an unfinished run.
+        """
         task = row.task
+        if SYSTEM_USER.fullmatch(task.user):  # See `Endings.end`.
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"task {task.id} cannot run again, because {task.name} keeps no message after it has ended; "
+                f"drop it with `clusterctl queues drop {task.id}`",
+            )
         if task.resident_memory_mb:  # A newer task may be running it.
             self._retention.delete(home, row)
             self._residents.restart(home, task.name)
@@ -176,7 +188,8 @@ class Control:
                 f"{differences.describe(task.difference)}; roll back, use ctx.patched, or cancel the task",
             )
 
-        lifecycle.accept_difference(task)
+        paused_version = ended_attempts(task)[-1].app_version
+        lifecycle.accept_difference(task, task.difference.id, app_version=paused_version)
         attempt = self._table.attempt_of(task.id)
         if attempt:
             self._table.save(home, row)
@@ -185,6 +198,40 @@ class Control:
             self._placement.wake(home, row)
         else:
             self._table.save(home, row)
+
+    def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
+        """Accept a difference for a waiting task that may meet it when it wakes. Return whether this is such a task.
+
+        It is replayed at once, and then waits on. So the acceptance is in its journal before the next deployment.
+
+        Raises:
+            Refused: Its pool does not run exactly one version of the app.
+        """
+        row = self._table.current(home, row)
+        task = row.task
+        is_resident = task.resident_memory_mb > 0
+        sleeps_with_journal = task.state == lifecycle.WAITING and row.steps > 0 and not is_resident
+        if not sleeps_with_journal or task.pauses or not differences.may_concern(difference_id, task.name):
+            return False
+        versions = self._placement.served_versions(task)
+        if len(versions) != 1:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"pool {task.pool!r} runs {len(versions)} versions of the app, so it is unclear for which one waiting "
+                f"tasks such as {task.id} should keep their replies; repeat this when it runs one",
+            )
+        [version] = versions
+        is_pending = difference_id in task.pending_differences and task.pending_app_version == version
+        is_applied = difference_id in task.accepted_differences and task.attempts[-1].app_version == version
+        if is_pending or is_applied:
+            return False  # The request has been repeated.
+
+        lifecycle.accept_difference(task, difference_id, app_version=version)
+        if task.HasField("wait"):
+            self._placement.wake(home, row)
+        else:
+            self._table.save(home, row)
+        return True
 
 
 def _add_signal(task: Task, signal: TaskSignal, now_ms: int) -> TaskSignal:

@@ -78,8 +78,8 @@ class Endings:
             self._followers.notify(home, task.id)
             return
 
-        # It has passed on somebody's message or address, and erasing that person would not reach this copy.
-        if SYSTEM_USER.fullmatch(task.user) and task.state not in model.REDRIVABLE_STATES:
+        # It has carried somebody's message or address, and erasing that person would not reach this copy.
+        if SYSTEM_USER.fullmatch(task.user):
             self._retention.forget_content(home, row)
         if row.has_relatives:
             self._propagation.start(home, row)

@@ -33,7 +33,7 @@ class Expiry:
         """Expire a task in memory, or extend its time to live if it was held on purpose."""
         row = self._table.row_of(entry)
         now_ms = self._dispatcher.clock.wall_ms()
-        held_until_ms = max(_held_until_ms(entry, now_ms), self._dispatcher.hold.ended_ms)
+        held_until_ms = max(_held_until_ms(entry, now_ms), self._dispatcher.ttls_restarted_ms)
         extended_ms = held_until_ms + lifecycle.ttl_ms(row.task)
         if entry.has_deadline or extended_ms <= now_ms:
             self.expire(entry.home, row, error)
@@ -42,6 +42,16 @@ class Expiry:
         row.task.expires_unix_ms = extended_ms
         self._timers.unarmed.append(entry)
         self._table.store(entry.home, row)
+
+    def expire_stored(self, home: Home, row: TaskRow) -> None:
+        """Expire a task that has waited on disk, or queue it if its time to live has since started again."""
+        task = row.task
+        extended_ms = self._dispatcher.ttls_restarted_ms + lifecycle.ttl_ms(task)
+        if task.has_deadline or extended_ms <= self._dispatcher.clock.wall_ms():
+            self.expire(home, row)
+            return
+        task.expires_unix_ms = extended_ms
+        self._placement.place(home, row)
 
     def expire(self, home: Home, row: TaskRow, error: str = "") -> None:
         """End a waiting task as expired. The default error says what it was waiting for."""

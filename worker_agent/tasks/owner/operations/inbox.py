@@ -9,6 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptReply, Letter
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
 from worker_agent.data.state.generation import being_erased
@@ -114,7 +115,7 @@ class Inbox:
         # A parent that has been redriven would fail again on the same failed child, so that runs again too.
         is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == letter.sender_id
         is_of_earlier_run = task.run_unix_ms < letter.run_unix_ms and task.finished_unix_ms <= letter.run_unix_ms
-        if is_failed_child and is_of_earlier_run:
+        if is_failed_child and is_of_earlier_run and not SYSTEM_USER.fullmatch(task.user):  # See `Control.redrive`.
             self._control.redrive(home, row)
         if task.state not in model.FINAL_STATES:
             self._control.add_watcher(home, row, letter.sender_id)

@@ -9,6 +9,7 @@ Invariant: a turn gets at most one such message, because `TurnRow.has_notice` is
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
+from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Obstacle, Reasons
 from worker_agent.tasks.owner.store.home import Home
@@ -72,5 +73,8 @@ class ChannelNotices:
             return
         found.turn.has_notice = True
         self._transcripts.save(self._transcripts.begin(home, found.head))
-        arguments = {"position": 0, "event_id": task_id, "notice": self._reasons.notice(row.task, obstacle)}
+        notice = self._reasons.notice(row.task, obstacle)
+        if notice == DEFAULTS["provider"]:
+            notice = f"{notice} {STOP_ADVICE}"
+        arguments = {"position": 0, "event_id": task_id, "notice": notice}
         self._transcripts.deliver(home, delivery_task, arguments)

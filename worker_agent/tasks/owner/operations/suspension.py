@@ -48,6 +48,7 @@ class Suspension:
     def _suspend(self, home: Home) -> None:
         home.is_suspended = True
         home.put(SUSPENDED_KEY, b"1")
+        self._schedules.leave_loops(home)
         for entry in self._table.entries_of(home):
             if entry.attempt:
                 entry.attempt.notify(AttemptNotice(must_leave=True))

@@ -92,8 +92,12 @@ class Wakeups:
             room -= 1
             if isinstance(alarm.target, LiveTask):
                 self._fire_entry(alarm.target, now_ms)
-            elif alarm.is_current:
+            elif not alarm.is_current:
+                continue
+            elif isinstance(alarm.target, Home):
                 room -= self._fire_home(alarm.target, now_ms)
+            else:
+                room -= self._timers.advance(now_ms)
 
     def _fire_entry(self, entry: LiveTask, now_ms: int) -> None:
         if entry.phase in (None, Phase.RUNNING, Phase.TAKEN):  # It no longer waits.
@@ -164,7 +168,7 @@ class Wakeups:
         elif row.HasField("told_until"):
             page.spent_rows += self._propagation.tell_page(home, row)
         elif row.task.expires_unix_ms <= page.now_ms:
-            self._expiry.expire(home, row)
+            self._expiry.expire_stored(home, row)
         else:
             self._placement.place(home, row)
             if row.task.wait.children:  # It is still suspended, so this timer was for polling.

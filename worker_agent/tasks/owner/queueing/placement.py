@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P1, TaskPriority
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks import model
@@ -25,7 +26,7 @@ from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.live import Line, LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import NEVER_STORED, TaskTable
 from worker_agent.tasks.owner.store.timers import Timers
@@ -109,6 +110,10 @@ class Placement:
         lifecycle.wake(row.task, self._clock.wall_ms())
         self.place(home, row)
 
+    def served_versions(self, task: Task) -> set[str]:
+        """Return the versions of the app that take tasks in a task's pool."""
+        return self._dispatcher.pool(self.pool_of(task)).routing.served_versions()
+
     def _update_entry(self, home: Home, task: Task, entry: LiveTask | None) -> LiveTask:
         """Return a task's entry, which may be new, with the pool and the times that the task has now."""
         task.pool = self.pool_of(task)
@@ -163,12 +168,15 @@ class Placement:
             line.held_until_ms = self._clock.wall_ms()
         if line and line.head is not entry:
             self._wait_behind(entry, line.head)
+            self._promote_ahead(entry, line)
         elif entry.home.is_suspended:
             self.move(entry, Phase.HELD)
         elif entry.resident or entry.instance_id or entry.home in self._residents.by_home:
             self._residents.route(entry)
         else:
             self._dispatcher.pool(entry.pool).release(entry)
+        if line and entry.has_run and line.head is entry:
+            self._borrow_class(entry, line)
 
     def _wait_behind(self, entry: LiveTask, head: LiveTask) -> None:
         self.move(entry, Phase.SERIAL)
@@ -180,6 +188,38 @@ class Placement:
         shard = entry.home.shard
         if may_await_entry and shard.is_loaded:  # That would be a deadlock, which the recheck finds.
             self._context.jobs.append(Recheck(shard, [head.id]))
+
+    def _promote_ahead(self, entry: LiveTask, line: Line) -> None:
+        """Lend a new task's class to those that it waits for. A message must not wait in the class of a heartbeat."""
+        from_last = reversed(line.tasks)
+        if next(from_last) is not entry:  # It lent its class when it joined, or in `lend_classes`.
+            return
+        for ahead in from_last:
+            if ahead.priority <= _lent_class(entry):  # It has lent its class already.
+                return
+            self._lend_class(entry, to=ahead)
+
+    def lend_classes(self) -> None:
+        """Promote the tasks of all lines after a takeover. A lent class is not stored."""
+        for lines in self._lines.by_home.values():
+            for line in lines.values():
+                most_urgent = next(reversed(line.tasks))
+                for entry in reversed(line.tasks):
+                    self._lend_class(most_urgent, to=entry)
+                    if entry.priority < most_urgent.priority:
+                        most_urgent = entry
+
+    def _borrow_class(self, head: LiveTask, line: Line) -> None:
+        """Promote a task that was running or waiting when others joined its line. They have promoted the next."""
+        for behind in line.tasks:
+            if behind.phase is Phase.SERIAL:
+                self._lend_class(behind, to=head)
+                return
+
+    def _lend_class(self, lender: LiveTask, *, to: LiveTask) -> None:
+        priority = _lent_class(lender)
+        if priority < to.priority and to.phase in (Phase.READY, Phase.SERIAL):
+            self._dispatcher.pool(to.pool).promote(to, priority)
 
     def move(self, entry: QueueEntry, phase: Phase | None) -> None:
         """Change the phase of a task in memory. None takes it out of the dispatcher."""
@@ -275,6 +315,10 @@ class Placement:
             task.expires_unix_ms = max(task.expires_unix_ms, now_ms + lifecycle.ttl_ms(task))
         self.place(home, row)
         self._followers.notify(home, task.id)
+
+
+def _lent_class(lender: LiveTask) -> TaskPriority.ValueType:
+    return max(lender.priority, TASK_PRIORITY_P1)  # P0 has reserved slots, which go by a task's record.
 
 
 def _recheck_ms(task: Task, now_ms: int) -> int:

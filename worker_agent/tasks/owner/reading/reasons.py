@@ -53,7 +53,7 @@ class Reasons:
 
     def obstacle(self, task: Task, depth: int = 0) -> Obstacle | None:
         """Return the outage, pause or suspension that blocks a task or one that it awaits."""
-        home = self._homes.by_name.get(task.user)
+        home = self._homes.find(task.user) if task.user else None
         if home and home.is_suspended:
             return Obstacle("paused", SUSPENDED_REASON)
         entry = self._table.entries.get(task.id)

@@ -112,9 +112,6 @@ class ThreadFollower(Subscriber):
                 event.waiting_reason = obstacle.reason
             self._untold.append(event)
 
-    def on_output(self) -> None:
-        self.wake_lazily(self)
-
     def end_erased(self) -> None:
         self._finish(model.not_found(self._thread))
 

@@ -107,16 +107,8 @@ class Home:
         # Summaries of rows, which save reading them.
         self.live_bytes = 0
         """What its tasks in memory count towards tasks.user_bytes_max."""
-        self.stored_bytes = 0
-        """An estimate of the stored size of all its tasks."""
         self.timer_ms: float = math.inf
-        """No timer row is due before this time."""
-        self.sweep_ms: float = 0
-        """No task is due for deletion before this time."""
-        self.newest_sequence: int | None = None
-        """The highest sequence number in its indexes; None until it has been read."""
-        self.may_have_residents = True
-        """False once a listing has found no resident's row, so that the next one need not read this home."""
+        """When its alarm is due. `Timers` finds any earlier timer row through the shard's key index."""
 
         self.resumed_ms = 0
         """When this owner last resumed the suspended user. The time to live of the user's tasks counts from then."""
@@ -186,6 +178,10 @@ class Home:
         applied = self.read(lambda reader: reader.keys(self.name, wanted, prefix))
         rows = _overlaid(dict.fromkeys(applied, b""), unsaved)
         return [key for key, _ in rows[:limit]]
+
+    def unsaved_keys(self, prefix: str) -> list[str]:
+        """Return the keys with a prefix that incomplete batches store."""
+        return [key for key, value in self._unsaved(prefix).items() if value is not None]
 
     def _unsaved(self, prefix: str) -> dict[str, bytes | None]:
         return {key: batch.rows[key] for key, batch in self._last_batch_of.items() if key.startswith(prefix)}

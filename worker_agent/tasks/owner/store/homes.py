@@ -1,18 +1,42 @@
-"""The homes that an owner has in memory, and their totals. Pure.
+"""The homes that an owner has in memory, and the totals of all. Pure.
 
-A home is loaded when it is first used. While it is in memory, the dispatcher's counts include its `totals` row.
+1. A home is loaded when it is first used. `release_unused` drops it once nothing refers to it. So a name never has two
+   `Home` objects, however long a request or a job keeps one.
+2. The dispatcher's counts include the `totals` row of each home, whether or not that is in memory. A new owner adds
+   them with `count_page` while it already serves. A home that is loaded before its turn is added then.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import NamedTuple
 
-from coordinator.common.model.errors import CorruptData, QueueFull
-from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.api.v1.journal_pb2 import TaskTotals
+from coordinator.common.model.errors import CorruptData, NotPrimary, QueueFull
+from coordinator.common.model.keys import JOURNAL_PREFIX, key_hash
 from worker_agent.data.state.limits import journal_bytes
+from worker_agent.data.state.walks import walk_index, walk_users
+from worker_agent.data.storage.interface import Reader
+from worker_agent.data.storage.key_index import IndexedKey
+from worker_agent.tasks.dispatcher.counts import DELAYED, RestingKey, add_count
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.owner.store.home import Home, Shard
+from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable
 from worker_agent.tasks.owner.store.rows import TOTALS
+
+COUNTED_PER_PAGE = 100
+_SAME_HASH_MAX = 16
+"""The most users with one key hash whose tasks are found by id. Even two occur only on purpose."""
+
+
+class _Counted(NamedTuple):
+    """What the dispatcher has been given a count of."""
+
+    counted_as: str
+    user: str
+    """Empty except for delayed tasks, which count towards their user's share of a queue, and so are limited."""
 
 
 class Homes:
@@ -22,15 +46,24 @@ class Homes:
         self._shard = shard
         self._dispatcher = dispatcher
         self._corrupt = corrupt
+        self._is_closed = False
         self.by_name: dict[str, Home] = {}
         self.by_hash: dict[int, list[Home]] = {}
         """A task's id has only the key hash of its home, which two names may share."""
         self.gate = Home(JOURNAL_PREFIX, shard)
         """An empty home. Replies that concern no real home use its `later` to confirm that this owner is current."""
         self.stored_bytes = 0
-        """The sum of `Home.stored_bytes`."""
+        """An estimate of the size of the shard's tasks, which errs on the high side. A sweep corrects it."""
         self.on_over_budget: Callable[[], None] = lambda: None
         """Called when a task ends while `stored_bytes` exceeds tasks.history_bytes_max."""
+        self.is_counted = False
+        """Whether the dispatcher has the totals of all homes."""
+        self._counted_through = ""
+        self._counted_early: set[str] = set()
+        """The homes after `_counted_through` that have been loaded."""
+        self._reported = Counter[_Counted]()
+
+    # Homes in memory
 
     def get(self, name: str) -> Home:
         """Return a home, which must be in this shard. Raises CorruptData."""
@@ -41,51 +74,135 @@ class Homes:
             raise CorruptData(str(self._corrupt[name]))
         home = Home(name, self._shard)
         home.load()
-        self.by_name[name] = home
-        self.by_hash.setdefault(home.hash, []).append(home)
-        self._report_totals(home, 1)
+        self._add(home)
+        if not self.is_counted and name > self._counted_through and name not in self._counted_early:
+            self._counted_early.add(name)
+            self._report_totals(home.user, home.totals, 1)
         return home
 
-    def select(self, user: str | None) -> list[Home]:
-        """Return the home of a user, if it has tasks. Without a user, return all homes."""
-        if not user:
-            return list(self.by_name.values())
-        return [self.by_name[user]] if user in self.by_name else []
+    def find(self, name: str) -> Home | None:
+        """Like `get`, but return None for a home that is corrupt or being erased."""
+        if name in self._corrupt:
+            return None
+        home = self.get(name)
+        return None if home.generation.is_erasing else home
 
-    def drop(self, home: Home) -> None:
-        """Forget a home that has no tasks."""
-        del self.by_name[home.name]
-        self.by_hash[home.hash].remove(home)
-        if not self.by_hash[home.hash]:
-            del self.by_hash[home.hash]
+    def load_hash(self, place: int) -> list[Home]:
+        """Load the homes that have a key hash, and return them."""
+        if self._is_closed:
+            return []
+        for name in self.gate.read(lambda reader: reader.users("", _SAME_HASH_MAX, place)):
+            if key_hash(name) == place:
+                self.find(name)
+        return self.by_hash.get(place, [])
+
+    def _add(self, home: Home) -> None:
+        self.by_name[home.name] = home
+        self.by_hash.setdefault(home.hash, []).append(home)
+
+    def release_unused(self) -> None:
+        """Drop the homes that nothing else refers to: no task in memory, write, alarm, reader, request or job.
+
+        This depends on CPython's reference counts: an unused home is freed as soon as the dictionaries let go of it.
+        A home in a reference cycle would survive, and stay in memory.
+        """
+        # A step of an erasure changes its home first, and is written through the State API.
+        kept = [home for home in self.by_name.values() if self._shard.state.overlay.of(home.name)]
+        references = [weakref.ref(home) for home in self.by_name.values()]
+        self.by_name = {}
+        self.by_hash = {}
+        for reference in references:
+            survivor = reference()
+            if survivor:
+                self._add(survivor)
+        del kept  # It was only to hold them until here.
 
     def close(self) -> None:
         """Forget all homes."""
-        for home in self.by_name.values():
-            self._report_totals(home, -1)
+        for counted, count in self._reported.items():
+            self._dispatcher.count_resting(counted.counted_as, counted.user, -count)
+        self._reported.clear()
+        self._is_closed = True
+        self.is_counted = True  # A late request must add nothing.
         self.by_name = {}
         self.by_hash = {}
 
+    # Rows of all homes
+
+    def _reader(self) -> Reader:
+        if self._is_closed:
+            raise NotPrimary("the shard has got another owner")
+        return self._shard.reader()
+
+    def walk(self, prefix: str, *, after: IndexedKey | None = None, is_reversed: bool = False) -> Iterator[IndexedKey]:
+        """Yield the applied keys of all homes with a prefix; see `Reader.scan_index`. Raises NotPrimary once closed."""
+        try:
+            yield from walk_index(self._reader, prefix, after=after, is_reversed=is_reversed)
+        except CorruptData as error:
+            raise Unreadable(self.gate, error) from None
+
+    def unsaved_keys(self, prefix: str) -> list[IndexedKey]:
+        """Return the keys with a prefix that are being written, which `walk` may not find yet."""
+        writing = [home for home in self.by_name.values() if home.is_writing]
+        return [IndexedKey(key, home.name) for home in writing for key in home.unsaved_keys(prefix)]
+
+    def having(self, prefix: str) -> Iterator[Home]:
+        """Load and yield each home that has a key with a prefix, once. Leaves out those that `find` does."""
+        seen: set[str] = set()
+        for entries in (self.unsaved_keys(prefix), self.walk(prefix)):
+            for entry in entries:
+                home = None if entry.user in seen else self.find(entry.user)
+                seen.add(entry.user)
+                if home:
+                    yield home
+
+    def peek(self, name: str) -> Home | None:
+        """Return a home only to read rows from, without loading it or keeping it. None if it is corrupt."""
+        if name in self._corrupt:
+            return None
+        return self.by_name.get(name) or Home(name, self._shard)
+
     # Totals
+
+    def count_page(self) -> None:
+        """Give the dispatcher the totals of some more homes. Call it until `is_counted`."""
+        after = IndexedKey(TOTALS, self._counted_through)
+        page = self.gate.read(lambda reader: reader.scan_index(TOTALS, COUNTED_PER_PAGE, after=after))
+        for entry in page:
+            if entry.user not in self._counted_early and entry.user not in self._corrupt:
+                home = Home(entry.user, self._shard)  # It is not kept.
+                home.load()
+                self._report_totals(home.user, home.totals, 1)
+            self._counted_through = entry.user
+        if len(page) < COUNTED_PER_PAGE:
+            self.is_counted = True
+            self._counted_early = set()
 
     def count(self, home: Home, counted_as: str, size_bytes: int, sign: int) -> None:
         """Add something that is not in memory to its home's totals (`sign` is 1), or remove it (-1)."""
         totals = home.totals
         totals.bytes += sign * size_bytes
         totals.counts[counted_as] += sign
-        self._dispatcher.count_resting(counted_as, home.user, sign)
+        self.stored_bytes += sign * size_bytes
+        self._report(counted_as, home.user, sign)
         if not totals.counts[counted_as]:
             del totals.counts[counted_as]
         home.put(TOTALS, totals.SerializeToString() or None)
 
     def forget_totals(self, home: Home) -> None:
         """Empty the totals of a home whose rows are being erased."""
-        self._report_totals(home, -1)
+        self._report_totals(home.user, home.totals, -1)
         home.totals.Clear()
 
-    def _report_totals(self, home: Home, sign: int) -> None:
-        for counted_as, count in home.totals.counts.items():
-            self._dispatcher.count_resting(counted_as, home.user, sign * count)
+    def _report_totals(self, user: str, totals: TaskTotals, sign: int) -> None:
+        for counted_as, count in totals.counts.items():
+            self._report(counted_as, user, sign * count)
+
+    def _report(self, counted_as: str, user: str, change: int) -> None:
+        is_delayed = RestingKey.parse(counted_as).kind == DELAYED
+        counted = _Counted(counted_as, user if is_delayed else "")
+        add_count(self._reported, counted, change)
+        self._dispatcher.count_resting(counted.counted_as, counted.user, change)
 
     # Sizes
 
@@ -103,11 +220,9 @@ class Homes:
             is_user_limit=True,
         )
 
-    def set_stored_bytes(self, home: Home, size_bytes: int) -> None:
-        """Replace the estimate of a home's size."""
-        self.stored_bytes += size_bytes - home.stored_bytes
-        home.stored_bytes = size_bytes
-
-    def measure(self, home: Home) -> None:
-        """Correct the estimate of a home's size from its applied rows."""
-        self.set_stored_bytes(home, home.read(lambda reader: journal_bytes(reader, home.name)))
+    def measure(self) -> Iterator[tuple[str, int]]:
+        """Yield the name of every home with the stored size of its tasks. This reads the whole shard."""
+        for name in walk_users(self._reader):
+            home = self.peek(name)
+            has_tasks = home and home.keys(JOURNAL_PREFIX, 1)
+            yield name, home.read(partial(journal_bytes, user=name)) if home and has_tasks else 0

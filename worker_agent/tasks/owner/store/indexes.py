@@ -16,7 +16,7 @@ from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.homes import Homes
-from worker_agent.tasks.owner.store.rows import AFTER_HEX, INDEX, index_key
+from worker_agent.tasks.owner.store.rows import INDEX, index_key
 
 
 class Index(enum.StrEnum):
@@ -42,8 +42,7 @@ _COUNTED_KINDS = {
     Index.EXPIRED: ("expired",),
 }
 """The kinds under which a home's totals count the tasks of an index."""
-_SCAN_ROWS_MIN = 2
-_SCAN_ROWS_MAX = 128
+_SCAN_ROWS = 128
 
 
 class IndexEntry(NamedTuple):
@@ -55,8 +54,12 @@ class IndexEntry(NamedTuple):
     @classmethod
     def parse(cls, home: Home, key: str) -> IndexEntry:
         """Read one of a home's index keys."""
-        _, sequence, token = key.rsplit("/", 2)
-        return cls(int(sequence, 16), home.task_id(token))
+        return cls(sequence_of(key), home.task_id(key.rpartition("/")[2]))
+
+
+def sequence_of(key: str) -> int:
+    """Return the sequence number in an index key."""
+    return int(key.rsplit("/", 2)[1], 16)
 
 
 class Retained(NamedTuple):
@@ -92,16 +95,14 @@ class Indexes:
     def add(self, home: Home, row: TaskRow, size_bytes: int) -> None:
         """Add a task to the index that its row names."""
         task = row.task
-        if home.newest_sequence is not None:
-            home.newest_sequence = max(home.newest_sequence, task.sequence)
         if task.state not in FINAL_STATES:
             home.put(index_key(row), b"")
             return
         # A forwarded stage of a pipeline item is deleted together with the last stage.
         since_ms = NEVER_MS if task.next_task_id else task.finished_unix_ms
+        size_bytes -= row.log_bytes_saved  # The shard's budget is one of disk space.
         home.put(index_key(row), Retained(since_ms, size_bytes).encode())
-        home.sweep_ms = min(home.sweep_ms, since_ms + self.ttl_ms(row.index))
-        self._homes.set_stored_bytes(home, home.stored_bytes + size_bytes)
+        self._homes.stored_bytes += size_bytes
         if self._homes.stored_bytes > self._settings.history_bytes_max:
             self._homes.on_over_budget()
 
@@ -122,27 +123,12 @@ def may_have_tasks(home: Home, index: Index) -> bool:
 
 def newest_first(home: Home, index: Index, *, first: int, last: int) -> Iterator[IndexEntry]:
     """Yield the entries of one index whose sequence numbers are from `first` to `last`."""
-    if home.newest_sequence is None:
-        home.newest_sequence = _read_newest_sequence(home)
     prefix = prefix_of(index)
     before = f"{prefix}{last + 1:014x}"
-    # A listing merges many homes and needs few entries of most, so the pages start small.
-    limit = _SCAN_ROWS_MIN
-    while page := home.scan_back(prefix, before, limit):
+    while page := home.scan_back(prefix, before, _SCAN_ROWS):
         for stored in page:
             entry = IndexEntry.parse(home, stored.key)
             if entry.sequence < first:
                 return
             yield entry
-        if len(page) < limit:  # Most homes have one page, and another scan would double their cost.
-            return
         before = page[-1].key
-        limit = min(4 * limit, _SCAN_ROWS_MAX)
-
-
-def _read_newest_sequence(home: Home) -> int:
-    newest = 0
-    for prefix in map(prefix_of, Index):
-        for stored in home.scan_back(prefix, prefix + AFTER_HEX, 1):
-            newest = max(newest, IndexEntry.parse(home, stored.key).sequence)
-    return newest

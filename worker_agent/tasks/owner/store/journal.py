@@ -2,12 +2,17 @@
 
 Entries are numbered from 1, and the task's row has the length of each log. A log row has consecutive entries, and its
 key ends with the index of its last one, so a scan after index N starts at the row that has entry N + 1.
+
+Rows with several entries are compressed. A streamed word of 5 bytes is an entry of 60, which mostly repeats the one
+before. And the step of a model call repeats the reply in the call's record.
 """
 
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import JournalBatch, TaskRow
 from coordinator.api.v1.task_pb2 import JournalEntry
@@ -21,6 +26,8 @@ ROW_BYTES = 256 << 10
 """A JournalBatch ends once it has this size."""
 TAIL_BYTES = 768
 """A log's last row is rewritten up to this size. A larger row would need an overflow page in SQLite."""
+TAIL_CONTENT_BYTES = 8 << 10
+"""The same for the last row of the output before compression. Each rewrite compresses all of it again."""
 PAGE_ENTRIES = 1_000
 _SCAN_ROWS = 16
 _ENTRY_OVERHEAD_BYTES = 2
@@ -71,8 +78,9 @@ def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
                 break
             # The first row may start before `after`, so count from its end.
             unread = _index_in(stored.key) - read_until
-            entries += JournalBatch.FromString(stored.value).entries[-unread:]
-            size_bytes += len(stored.value)
+            batch = decode_batch(stored.value)
+            entries += batch.entries[-unread:]
+            size_bytes += batch.ByteSize()
             read_until = after + len(entries)
     return entries
 
@@ -80,6 +88,18 @@ def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
 def read_outputs(home: Home, row: TaskRow, *, after: int) -> list[JournalEntry]:
     """Like `read_log`, for the output, which the owner has checked and can decode."""
     return list(map(JournalEntry.FromString, read_log(home, row, OUTPUTS, after=after)))
+
+
+def decode_batch(stored: bytes) -> JournalBatch:
+    """Return a row of a log with its entries."""
+    batch = JournalBatch.FromString(stored)
+    return JournalBatch.FromString(zlib.decompress(batch.compressed)) if batch.compressed else batch
+
+
+def _compress(plain: bytes) -> bytes:
+    """Return the shorter form of a serialized JournalBatch."""
+    compressed = JournalBatch(compressed=zlib.compress(plain, level=1)).SerializeToString()
+    return min(plain, compressed, key=len)
 
 
 def _index_in(key: str) -> int:
@@ -112,6 +132,14 @@ def retracted_indexes(home: Home, row: TaskRow) -> Iterator[int]:
         after = page[-1].key
 
 
+class _Tail(NamedTuple):
+    """The last row of a log."""
+
+    entries: Sequence[bytes]
+    saved_bytes: int
+    """By compression."""
+
+
 class UnsavedJournal:
     """What a running attempt has added to its journal, and the owner has only in memory."""
 
@@ -125,8 +153,8 @@ class UnsavedJournal:
         """The ids of the signals that the handler has taken."""
         self.size_bytes = 0
         """The size of the writes that all this came with."""
-        self._tails: dict[str, Sequence[bytes]] = {}
-        """The entries of each log's last row, while that is small. New ones join them, to save rows."""
+        self._tails: dict[str, _Tail] = {}
+        """Each log's last row, while that is small. New entries join it, to save rows."""
 
     def write(self) -> None:
         """Write the logs, and update the task's row to match. The caller must store that row in the same batch."""
@@ -149,14 +177,18 @@ class UnsavedJournal:
     def _append(self, log: str, length: int, entries: Sequence[bytes]) -> int:
         """Add entries to a log that has `length` of them, and return its new length."""
         prefix = log_prefix(self._row) + log
-        tail = self._tails.pop(log, ())
-        tail_bytes = sum(map(len, tail))
-        if tail and tail_bytes + sum(map(len, entries)) <= TAIL_BYTES:
-            # Delete the last row, and write its entries again with the new ones.
-            self._home.put(f"{prefix}{length:08x}", None)
-            self._row.log_bytes -= tail_bytes + _ENTRY_OVERHEAD_BYTES * len(tail) + len(prefix)
-            length -= len(tail)
-            entries = [*tail, *entries]
+        tail = self._tails.pop(log, None)
+        if tail:
+            tail_bytes = sum(map(len, tail.entries))
+            # Output shrinks to about a tenth.
+            joined_bytes_max = TAIL_CONTENT_BYTES if log == OUTPUTS else TAIL_BYTES
+            if tail_bytes + sum(map(len, entries)) <= joined_bytes_max:
+                # Delete the last row, and write its entries again with the new ones.
+                self._home.put(f"{prefix}{length:08x}", None)
+                self._row.log_bytes -= tail_bytes + _ENTRY_OVERHEAD_BYTES * len(tail.entries) + len(prefix)
+                self._row.log_bytes_saved -= tail.saved_bytes
+                length -= len(tail.entries)
+                entries = [*tail.entries, *entries]
 
         start = 0
         size_bytes = 0
@@ -164,9 +196,15 @@ class UnsavedJournal:
             size_bytes += len(entry) + _ENTRY_OVERHEAD_BYTES
             if size_bytes >= ROW_BYTES or end == len(entries):
                 batch = entries[start:end]
-                self._home.put(f"{prefix}{length + end:08x}", JournalBatch(entries=batch).SerializeToString())
+                plain = JournalBatch(entries=batch).SerializeToString()
+                is_worth_compressing = len(batch) > 1 and size_bytes > TAIL_BYTES
+                stored = _compress(plain) if is_worth_compressing else plain
+                saved_bytes = max(0, size_bytes - len(stored))
+                self._home.put(f"{prefix}{length + end:08x}", stored)
                 self._row.log_bytes += size_bytes + len(prefix)
-                self._tails[log] = batch if size_bytes < TAIL_BYTES else ()
+                self._row.log_bytes_saved += saved_bytes
+                if end == len(entries) and len(stored) < TAIL_BYTES:
+                    self._tails[log] = _Tail(batch, saved_bytes)
                 start = end
                 size_bytes = 0
         return length + len(entries)

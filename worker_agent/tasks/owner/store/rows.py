@@ -14,10 +14,12 @@ by the module in the second column:
     due/TIME/KINDNAME          timers     nothing; see `TimerKey`
     resident/NAME              residents  a ResidentRow
     outbox/HASH/SEQUENCE       outbox     a Letter for the owner of a key hash
-    secret/NAME                secrets    an encrypted secret
+    secret/NAME                secrets    an encrypted secret, or under ~connection/ a ConnectionRow
     suspended                  suspension exists while the user is suspended
 
 TOKEN is the second half of a task's id. Numbers in keys have a fixed width, so that the keys sort by them.
+
+The shard's key index (worker_agent/data/storage/key_index.py) finds most kinds of rows across all homes.
 """
 
 from __future__ import annotations

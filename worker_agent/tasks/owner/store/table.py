@@ -46,14 +46,20 @@ class TaskTable:
 
     def gate_of(self, task_id: str) -> Home:
         """Return the home whose writes must be durable before a reply about a task, even "not found", is sent."""
-        homes = self._homes.by_hash.get(model.task_hash(task_id))
-        if not homes:
-            return self._homes.gate
-        if len(homes) > 1:
-            for home in homes:
-                if self.row(home, task_id):
-                    return home
-        return homes[0]
+        entry = self.entries.get(task_id)
+        if entry:
+            return entry.home
+        place = model.task_hash(task_id)
+        for home in self._homes.by_hash.get(place, ()):
+            if self.row(home, task_id):
+                return home
+        gate = self._homes.gate
+        for home in self._homes.load_hash(place):
+            if self.row(home, task_id):
+                return home
+            if home.is_writing:  # It may be deleting the task.
+                gate = home
+        return gate
 
     def row(self, home: Home, task_id: str) -> TaskRow | None:
         """Return the row of one of a home's tasks."""
@@ -177,6 +183,7 @@ class TaskTable:
     def delete(self, home: Home, row: TaskRow) -> None:
         """Delete the row and the index entry of a finished task."""
         self._uncount(home, row)
+        self._homes.stored_bytes -= row.ByteSize() + row.log_bytes - row.log_bytes_saved
         self.cached_rows.pop(row.task.id, None)
         home.put(TASK + token_of(row.task.id), None)
         home.put(index_key(row), None)

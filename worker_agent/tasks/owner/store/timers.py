@@ -1,8 +1,12 @@
 """Remember when something is due. Pure. operations/wakeups.py acts on it.
 
-What is not in memory has a timer row, and the heap has only the earliest such time of each home. A queued task needs
-no row for its delay or expiry, because a new owner loads it anyway.
-A timer may fire early or twice, but none is missed.
+What is not in memory has a timer row. A queued task needs no row for its delay or expiry, because a new owner loads it
+anyway. A timer may fire early or twice, but none is missed, because each row is covered in one of two ways:
+
+- Its home has an alarm in the heap, at the row's time or earlier. Writing a row sets one.
+- The `Cursor` has yet to pass it in the shard's key index. It does so when the row is due, and then sets that alarm.
+
+`release_homes` moves rows from the first way to the second: it rewinds the cursor to each alarm that it drops.
 """
 
 from __future__ import annotations
@@ -11,15 +15,20 @@ import enum
 import heapq
 import itertools
 import math
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import TIMER_PREFIX
 from coordinator.features.tasks.model import NEVER_MS
+from worker_agent.data.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import token_of
+
+CURSOR_PAGE_ROWS = 50
 
 
 class TimerKind(enum.StrEnum):
@@ -62,19 +71,28 @@ class TimerKey(NamedTuple):
         return self.name.rpartition("/")[2]
 
 
+@dataclass(eq=False)
+class Cursor:
+    """A position among the timer rows of all homes."""
+
+    after: IndexedKey
+    timer_ms: float = math.inf
+    """When to read on."""
+
+
 class Alarm(NamedTuple):
     """An item of the heap. It is never removed early, so it may be obsolete when it is due."""
 
     at_ms: float
     order: int
     """Breaks ties, because targets cannot be compared."""
-    target: LiveTask | Home
+    target: LiveTask | Home | Cursor
 
     @property
     def is_current(self) -> bool:
         """Whether its target still has this time."""
         target = self.target
-        if isinstance(target, Home):
+        if not isinstance(target, LiveTask):
             return target.timer_ms == self.at_ms
         return target.phase is not None and self.at_ms in (target.due_ms, target.expires_ms)
 
@@ -82,7 +100,9 @@ class Alarm(NamedTuple):
 class Timers:
     """The timers of one shard."""
 
-    def __init__(self) -> None:
+    def __init__(self, homes: Homes) -> None:
+        self._homes = homes
+        self._cursor = Cursor(after=IndexedKey(TIMER_PREFIX, ""))
         self.heap: list[Alarm] = []
         self.unarmed: list[LiveTask] = []
         """Add a queued task here when its times have changed. Most start within the tick, and then need no alarm."""
@@ -111,11 +131,42 @@ class Timers:
         elif new_ms:  # An unchanged timer may just have fired.
             self.arm(home, new_ms)
 
-    def arm(self, home: Home, at_ms: float) -> None:
-        """Have a home's timer rows checked no later than `at_ms`."""
-        if at_ms < home.timer_ms:
-            home.timer_ms = at_ms
-            self._push(at_ms, home)
+    def arm(self, target: Home | Cursor, at_ms: float) -> None:
+        """Have a home's timer rows, or those after the cursor, checked no later than `at_ms`."""
+        if at_ms < target.timer_ms:
+            target.timer_ms = at_ms
+            self._push(at_ms, target)
+
+    def rewind(self, at_ms: int) -> None:
+        """Make the cursor cover all applied timer rows from a time on."""
+        self._cursor.after = min(self._cursor.after, IndexedKey(f"{TIMER_PREFIX}{at_ms:014d}", ""))
+        self.arm(self._cursor, at_ms)
+
+    def advance(self, now_ms: int) -> int:
+        """Move the cursor over a page of due rows, and set the alarms of their homes. Return the number of rows."""
+        cursor = self._cursor
+        cursor.timer_ms = math.inf
+        page = self._homes.gate.read(
+            lambda reader: reader.scan_index(TIMER_PREFIX, CURSOR_PAGE_ROWS, after=cursor.after)
+        )
+        for count, entry in enumerate(page, 1):
+            at_ms = TimerKey.parse(entry.key).at_ms
+            if at_ms > now_ms or count == CURSOR_PAGE_ROWS:
+                self.arm(cursor, at_ms)
+                return count
+            cursor.after = entry
+            home = self._homes.find(entry.user)
+            if home:
+                self.arm(home, at_ms)
+        return len(page)
+
+    def release_homes(self) -> None:
+        """Leave the homes' timer rows to the cursor, so that no alarm keeps an idle home in memory."""
+        for home in self._homes.by_name.values():
+            if home.timer_ms < math.inf and not home.is_writing:  # The cursor sees only applied rows.
+                self.rewind(int(home.timer_ms))
+                self.forget(home)
+        self._drop_obsolete()
 
     def end_tick(self, now_ms: int, targets: int) -> None:
         """Set the alarms of the `unarmed` tasks. `targets` is the number of tasks and homes in memory."""
@@ -131,12 +182,15 @@ class Timers:
         self.unarmed = []
         # A target has at most two current alarms, so at least half of such a heap is obsolete.
         if len(self.heap) > 4 * targets + 1000:
-            self.heap = [each for each in self.heap if each.is_current]
-            heapq.heapify(self.heap)
+            self._drop_obsolete()
+
+    def _drop_obsolete(self) -> None:
+        self.heap = [each for each in self.heap if each.is_current]
+        heapq.heapify(self.heap)
 
     def forget(self, home: Home) -> None:
         """Make the alarms of a home obsolete."""
         home.timer_ms = math.inf
 
-    def _push(self, at_ms: float, target: LiveTask | Home) -> None:
+    def _push(self, at_ms: float, target: LiveTask | Home | Cursor) -> None:
         heapq.heappush(self.heap, Alarm(at_ms, next(self._orders), target))

@@ -37,16 +37,17 @@ _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
     "assistant": ("text", "tool_calls", "attachments"),
     "tool": ("text", "tool_call_id", "is_error"),
-    "approval": ("text", "signal", "tool_calls", "outlasts_messages", "is_front_end_call"),
+    "approval": ("text", "signal", "tool_calls", "outlasts_messages", "is_front_end_call", "takes_code"),
     "answer": ("signal", "value", "sender"),
-    "question": ("signal", "text"),
+    "question": ("signal", "text", "takes_code"),
     "long_history": ("value",),
 }
 """The types of events that a task may send for its own turn, and the fields that it may set in each."""
 _THREAD_FIELDS = {
-    "assistant": _TURN_FIELDS["assistant"],
+    "assistant": (*_TURN_FIELDS["assistant"], "is_notice"),
     "summary": ("text", "covers", "previous_summary", "position"),
     "reset": (),
+    "stop": (),
     "title": ("text",),
 }
 """The same for any of its user's threads."""
@@ -136,6 +137,8 @@ class ThreadChanges:
             self._summaries.add(home, head, event, task=attempt.task)
         elif event.type == "reset":
             self._rewinds.reset_for(home, head, attempt.task)
+        elif event.type == "stop":
+            self._rewinds.stop_for(home, head, attempt.task)
         else:
             self._transcripts.set_title(home, head, model.check_title(event.text))
 

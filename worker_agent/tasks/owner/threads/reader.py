@@ -19,6 +19,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.features.threads import model
 from coordinator.features.threads.spans import Coverage
+from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
@@ -87,8 +88,20 @@ class ThreadReader:
                 taker=task.taker_id,
                 needs_answer=bool(turn.approvals),
                 superseded_by=turn.superseded_by,
+                is_working=not turn.approvals and self._is_working(task),
             )
         return thread
+
+    def _is_working(self, task: Task) -> bool:
+        if task.cancel_requested or task.taker_id:
+            return False
+        entry = self._table.entries.get(task.id)
+        if entry and entry.attempt:
+            report = entry.attempt.report
+            return not report.HasField("wait") or bool(report.wait.children)
+        if task.HasField("wait"):
+            return bool(task.wait.children)
+        return entry is not None and entry.phase in (Phase.READY, Phase.WAKING)
 
 
 def hide_costs(events: Iterable[ThreadEvent]) -> None:

@@ -1,4 +1,4 @@
-"""Rewind and reset threads. Pure. coordinator/features/threads/spans.py works out what readers then see.
+"""Rewind, reset and stop threads. Pure. coordinator/features/threads/spans.py works out what readers then see.
 
 Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
 keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.
@@ -7,7 +7,7 @@ keeps those of earlier turns. The turns that it cancels are marked, so that what
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
@@ -94,6 +94,10 @@ class Rewinds:
             turns = [each for each in turns if each.position < own.position]
         self._store(home, head, event, turns)
 
+    def stop_for(self, home: Home, head: ThreadRow, task: Task) -> None:
+        """Cancel a thread's turns for a handler. If that runs one of them, cancel only the earlier ones."""
+        self._cancel_turns(home, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
+
     def _taker_of(self, home: Home, later: Sequence[ThreadEvent]) -> str | None:
         """Return the turn that has taken the first event's message. Its reply is that message's too."""
         turn_id = later[0].turn
@@ -120,7 +124,9 @@ class Rewinds:
             turn.superseded_by = turn.superseded_by or position
             turn.approvals.clear()
         self._transcripts.save(edit)
+        self._cancel_turns(home, turns)
 
+    def _cancel_turns(self, home: Home, turns: list[TurnRow]) -> None:
         for turn in reversed(turns):  # Cancelling the first one first would release the second.
             row = self._table.row(home, turn.id)
             if row:

@@ -8,9 +8,11 @@ import msgspec
 
 from coordinator.api.v1.dispatch_pb2 import Letter
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
-from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadRow, TurnRow, TurnUsage
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadHeard, ThreadRow, TurnRow, TurnUsage
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QueueFull
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.features.threads import model
+from coordinator.features.threads.spans import Coverage
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.drafts import Draft, without_spaces
 from worker_agent.tasks.owner.followers import Followers
@@ -81,6 +83,22 @@ class Transcripts:
         head.title_position = 0
         self.save(self.begin(home, head))
 
+    def add_heard(self, home: Home, head: ThreadRow, heard: ThreadHeard) -> None:
+        """Store what a caller has heard of a turn, which may have ended. Raises InvalidRequest or QueueFull."""
+        if heard.ByteSize() > model.MESSAGE_BYTES_MAX:
+            raise PayloadTooLarge(f"the text that was heard exceeds {model.MESSAGE_BYTES_MAX} bytes; send less")
+        problem = rows.describe_fullness(home, shares=1)
+        if problem:
+            raise QueueFull(problem, is_user_limit=True)
+        first = rows.read_event(home, head.thread.id, heard.position)
+        if first.type not in ("user", "assistant") or first.turn_position != heard.position:
+            raise InvalidRequest(f"no turn of thread {head.thread.id!r} starts at position {heard.position}")
+        if Coverage(rows.read_rewinds(home, head.thread)).superseded_by(heard.position):
+            return
+        edit = self.begin(home, head)
+        self.append(edit, ThreadEvent(type="heard", text=heard.text), TurnRow(id=first.turn, position=heard.position))
+        self.save(edit)
+
     def note_resident(self, home: Home, task: Task, usage: TurnUsage) -> None:
         """Record that a resident program has answered a turn, and what it has used for that."""
         found = rows.find_turn(home, task)
@@ -97,8 +115,11 @@ class Transcripts:
             found.head.thread.has_resident = True
             self.save(self.begin(home, found.head))
 
-    def append(self, edit: ThreadEdit, event: ThreadEvent, turn: TurnRow | None = None) -> int:
-        """Store an event, and return its position. One that is part of no turn may name its task in `event.turn`."""
+    def append(self, edit: ThreadEdit, event: ThreadEvent, turn: TurnRow | None = None, *, is_sent: bool = True) -> int:
+        """Store an event, and return its position. One that is part of no turn may name its task in `event.turn`.
+
+        Without `is_sent`, the thread's channel does not get it.
+        """
         thread = edit.head.thread
         thread.length += 1
         event.position = thread.length
@@ -118,17 +139,19 @@ class Transcripts:
         edit.totals.bytes += model.row_bytes(key, value)
 
         delivery_task = self._context.delivery_tasks.get(thread.id)
-        if delivery_task and not event.superseded_by and _is_for_user(event):
+        if is_sent and delivery_task and not event.superseded_by and _is_for_user(event):
             self.deliver(edit.home, delivery_task, {"position": event.position, "event_id": event.id})
         return event.position
 
-    def append_message(self, edit: ThreadEdit, message: ThreadEvent, *, turn: TurnRow, draft: Draft) -> bool:
+    def append_message(
+        self, edit: ThreadEdit, message: ThreadEvent, *, turn: TurnRow, draft: Draft, is_sent: bool = True
+    ) -> bool:
         """Store the message that a turn's draft has become, unless it is empty. Return whether it was stored."""
         if not (message.text or message.reasoning or message.tool_calls):
             return False
         message.id = draft.id
         turn.stored_outputs = draft.end
-        turn.last_message = self.append(edit, message, turn)
+        turn.last_message = self.append(edit, message, turn, is_sent=is_sent)
         turn.stored_chars += len(without_spaces(message.text))
         return True
 
@@ -153,4 +176,4 @@ def _is_for_user(event: ThreadEvent) -> bool:
         return bool(event.text.strip() or event.attachments)
     if event.type == "end":  # A taken message fails with its taker, and one report is enough.
         return event.state in ("failed", "expired") and not event.taker
-    return event.type == "approval"
+    return event.type in ("approval", "answer")  # For an answer, the channel removes its question's buttons.

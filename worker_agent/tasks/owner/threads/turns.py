@@ -11,7 +11,7 @@ import msgspec
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
-from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskSubmission
+from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, JournalEntry, Task, TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
@@ -83,9 +83,10 @@ class Turns:
             draft = Draft(rows.draft_id(turn), 0)
         else:
             draft = draft_of(home, row, turn=turn, entry=entry)
-        self._transcripts.append_message(
-            edit, _last_message(home, task, turn=turn, draft=draft), turn=turn, draft=draft
-        )
+        message = _last_message(home, task, turn=turn, draft=draft)
+        # Whoever has stopped a turn does not want half of its reply afterwards.
+        is_stopped = task.state == TASK_STATE_CANCELLED
+        self._transcripts.append_message(edit, message, turn=turn, draft=draft, is_sent=not is_stopped)
 
         error_code, error_text = WITHDRAWN_ERROR if turn.is_withdrawn else user_error(task)
         end = ThreadEvent(

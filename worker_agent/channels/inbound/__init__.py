@@ -1,0 +1,27 @@
+"""Bring a message to its user: `route` finds the user, and `receive` acts on the message.
+
+These are the replies that those tasks give by themselves.
+"""
+
+from coordinator.features.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
+
+NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
+QUESTION_CLOSED = "That question was already answered or withdrawn, so nothing has changed."
+ANSWER_NEEDS_BUTTON = "To answer the question, please use its buttons."
+ANSWER_NEEDS_CODE = "To answer the question, please add its number to your YES or NO."
+UNLINKED = "This address is no longer linked."
+WELCOME = "Hello! Just write to me. Send /stop to interrupt me, or /new to start a new conversation."
+NEW_CONVERSATION = "This is a new conversation."
+STOPPED = "Stopped."
+NOTHING_TO_STOP = "There is nothing to stop."
+UNSUPPORTED = "Sorry, I cannot read {kind}. Please send me text or a file."
+NOT_LINKED = (
+    "Hello! This chat is not linked to an account yet. Please ask whoever runs this assistant for a new invitation. "
+    "Each one works once, for ten minutes."
+)
+NOT_ACCEPTED = "Sorry, that message was not accepted. Please try again later."
+FILE_NOT_RECEIVED = (
+    "Sorry, I could not receive a file that you sent. "
+    f"I can take up to {ATTACHMENTS_MAX} files at a time, of {ATTACHMENT_BYTES_MAX >> 20} MB together."
+)
+"""It does not name the file, because a stranger may have chosen that name, and this counts as the assistant's words."""

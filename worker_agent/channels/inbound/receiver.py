@@ -1,0 +1,190 @@
+"""The task `receive`, which acts on a message as its user."""
+
+from __future__ import annotations
+
+import hmac
+from contextlib import suppress
+from dataclasses import replace
+
+from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
+from coordinator.features.tasks.waits import new_answer
+from coordinator.features.threads.codes import find_code
+from worker_agent.channels import model
+from worker_agent.channels.inbound import (
+    ANSWER_NEEDS_BUTTON,
+    ANSWER_NEEDS_CODE,
+    NEW_CONVERSATION,
+    NO_OPEN_QUESTION,
+    NOTHING_TO_STOP,
+    QUESTION_CLOSED,
+    STOPPED,
+    UNLINKED,
+    UNSUPPORTED,
+    WELCOME,
+)
+from worker_agent.channels.inbound.router import submit_route
+from worker_agent.channels.inbound.turns import Turns
+from worker_agent.channels.indicator import Indicator
+from worker_agent.channels.links import Link, Links
+from worker_agent.channels.model import Answer, Command, Incoming
+from worker_agent.channels.outbound import send_once
+from worker_agent.channels.provider import Provider
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.runtime.requests import SendSignal, Signal
+from worker_agent.sdk.context import Context, current_context
+
+RECEIVED_KEPT = 200
+"""A repetition of one of this many latest messages is dropped."""
+
+
+class Receiver:
+    """The task `receive`."""
+
+    def __init__(self, provider: Provider, links: Links, *, turns: Turns, indicator: Indicator) -> None:
+        self._provider = provider
+        self._links = links
+        self._turns = turns
+        self._indicator = indicator
+        self._thread_id = provider.name
+        self._received_key = f"channels/received/{provider.name}"
+        """A log with the digests of the latest messages' ids and contents."""
+
+    async def receive(self, ctx: Context, incoming: Incoming, since_ms: int, has_valid_code: bool) -> None:
+        """Turn a message into a link, the answer to an approval, a command, or part of a turn."""
+        if has_valid_code:
+            await self._links.replace(ctx, incoming.address, since_ms)
+            await self._remember(ctx, incoming)
+            await self._say(ctx, f"This address is now linked to {ctx.user}.")
+            return
+
+        link = await self._links.read(ctx)
+        if link is None or link.address != incoming.address or link.since_ms != since_ms:
+            # The directory's entry is out of date. While it is there, the address could not be linked again.
+            await self._links.release_now(ctx, incoming.address, since_ms)
+            if model.find_link_code(incoming.text):
+                await submit_route(ctx, self._provider.name, incoming)
+            return
+        # In a step, because a replay could not read the ids that have been trimmed since.
+        if await ctx.step("check", self._is_repeated, incoming):
+            return
+        await self._remember(ctx, incoming)
+        await self._act_on(ctx, incoming, link)
+
+    async def _is_repeated(self, incoming: Incoming) -> bool:
+        received = await current_context().state.tail(self._received_key, RECEIVED_KEPT)
+        contents = [each["content"] for each in received if each["id"] == digest(incoming.id)]
+        if incoming.is_edit:
+            # Telegram also reports a reaction as an edit. Without the original, that could repeat an old request.
+            return not contents or contents[-1] == _content_digest(incoming)
+        return bool(contents)
+
+    async def _remember(self, ctx: Context, incoming: Incoming) -> None:
+        await ctx.state.append(self._received_key, {"id": digest(incoming.id), "content": _content_digest(incoming)})
+        await ctx.state.trim(self._received_key, keep=RECEIVED_KEPT)
+        await ctx.state.put(self._links.details_key, incoming.details)
+        await ctx.commit()  # The task that delivers the reply reads the link and the details.
+
+    async def _act_on(self, ctx: Context, incoming: Incoming, link: Link) -> None:
+        """Act on a new message from the linked address."""
+        answer = model.find_answer(incoming.text)
+        unlink_code = model.find_unlink_code(incoming.text)
+        command = model.find_command(incoming.text)
+        if incoming.unsupported:
+            await self._say(ctx, UNSUPPORTED.format(kind=incoming.unsupported))
+        elif model.find_link_code(incoming.text):
+            advice = "If you want to change that, send /unlink first."
+            await self._say(ctx, f"This address is already linked to {ctx.user}, so the code was not used. {advice}")
+        elif unlink_code is not None:
+            await self._unlink(ctx, incoming, link, unlink_code)
+        elif command:
+            await self._obey(ctx, incoming, command)
+        elif answer:
+            await self._answer(ctx, link, answer)
+        elif model.is_answer_without_code(incoming.text) and await self._has_open_question(ctx):
+            # As a message, it would withdraw the approval. As an answer, it could come from a forged sender.
+            await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
+        elif find_code(incoming.text):  # The owner may take it as an answer, and would drop any message joined to it.
+            await self._turns.start_alone(ctx, incoming)
+        elif incoming.text.strip() or incoming.media or incoming.shared:
+            await self._turns.add(ctx, incoming)
+
+    async def _unlink(self, ctx: Context, incoming: Incoming, link: Link, code: str) -> None:
+        """End the link, or ask for a number that a forged sender cannot know, because it cannot read the replies."""
+        expected = model.answer_code(link.secret, "unlink", self._provider.answer_code_digits)
+        if not hmac.compare_digest(code, expected):
+            await self._say(ctx, f"To unlink this address from {ctx.user}, send /unlink {expected}")
+            return
+        await self._links.unlink(ctx)
+        await ctx.commit()
+        await ctx.step("confirm", self._confirm_unlinking, incoming)
+
+    async def _confirm_unlinking(self, incoming: Incoming) -> None:
+        """Tell the address directly, because the thread no longer reaches it."""
+        await send_once(self._provider, incoming.address, UNLINKED, details=incoming.details)
+
+    # Commands
+
+    async def _obey(self, ctx: Context, incoming: Incoming, command: Command) -> None:
+        if command.name == "start":
+            await self._say(ctx, WELCOME)
+        elif command.name == "stop":
+            await self._stop(ctx)
+        else:
+            await self._reset(ctx, incoming, command.rest)
+
+    async def _stop(self, ctx: Context) -> None:
+        dropped = await self._turns.take(ctx)
+        turn_count = await ctx.threads.get(self._thread_id).stop()
+        await self._say(ctx, STOPPED if turn_count or dropped.messages else NOTHING_TO_STOP)
+
+    async def _reset(self, ctx: Context, incoming: Incoming, first_text: str) -> None:
+        try:
+            await ctx.threads.get(self._thread_id).reset()
+        except Refused:  # A resident program keeps its own history, and may know this command.
+            await self._turns.start_alone(ctx, incoming)
+            return
+        await self._turns.take(ctx)  # These belong to the old conversation, whose turns are cancelled.
+        await self._say(ctx, NEW_CONVERSATION)
+        if first_text or incoming.media:
+            await self._turns.add(ctx, replace(incoming, text=first_text))
+
+    # Approvals
+
+    async def _answer(self, ctx: Context, link: Link, answer: Answer) -> None:
+        await self._turns.flush(ctx)  # An earlier message withdraws the approval, even if it is still waiting here.
+        if await ctx.step("answer", self._answer_approval, link.secret, answer):
+            await self._indicator.keep_up(ctx, is_shown=False)
+        else:
+            await self._say(ctx, QUESTION_CLOSED if self._provider.has_buttons else NO_OPEN_QUESTION)
+
+    async def _has_open_question(self, ctx: Context) -> bool:
+        if await self._turns.has_waiting(ctx):  # That message is about to withdraw it.
+            return False
+        return await ctx.step("check", self._awaits_answer)
+
+    async def _awaits_answer(self) -> bool:
+        """Return whether the thread has an approval that takes a yes or no, and that a message would withdraw."""
+        status = await current_context().threads.get(self._thread_id)._status()
+        return not all(each.outlasts_messages or each.takes_code for each in status.approvals)
+
+    async def _answer_approval(self, secret: str, answer: Answer) -> bool:
+        """Answer the open approval that has the answer's code, and return whether there was one."""
+        ctx = current_context()
+        status = await ctx.threads.get(self._thread_id)._status()
+        for approval in status.approvals:
+            code = model.answer_code(secret, approval.id, self._provider.answer_code_digits)
+            if not hmac.compare_digest(answer.code, code):
+                continue
+            encoded = new_answer(approval.signal, answer.is_yes, approval.id)
+            signal = Signal(id=encoded.id, name=encoded.name, value=encoded.value, sent_unix_ms=0, answers=approval.id)
+            with suppress(Refused, TaskFinished, TaskNotFound):  # The approval has just been closed.
+                await ctx._runtime.call(SendSignal(approval.turn, signal))
+                return True
+        return False
+
+    async def _say(self, ctx: Context, text: str) -> None:
+        await ctx.threads.get(self._thread_id).say(text)
+
+
+def _content_digest(incoming: Incoming) -> str:
+    return digest([incoming.text, incoming.shared, [each.size_bytes for each in incoming.media]])

@@ -1,0 +1,1 @@
+"""Phone calls on Twilio's ConversationRelay. See ../README.md."""

@@ -1,0 +1,225 @@
+"""The channel for phone calls."""
+
+from __future__ import annotations
+
+import asyncio
+import textwrap
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.features.threads.model import PHONE_THREAD, channel_task
+from worker_agent import webhooks
+from worker_agent.channels.common import register_task
+from worker_agent.channels.directory import Directory, directory_user
+from worker_agent.channels.phone import menu
+from worker_agent.channels.phone.menu import Menu
+from worker_agent.channels.phone.model import Progress, Stage, Ticket, Verdict, Waiter
+from worker_agent.channels.phone.tasks import PhoneLinks, Receptionist, Switchboard
+from worker_agent.errors import OutcomeUnknown
+from worker_agent.sdk.app import App
+from worker_agent.sdk.context import Context, current_context
+from worker_agent.sdk.steps import Step
+from worker_agent.webhooks import Outcome, Reply, Submit, WebhookRequest
+from worker_agent.webhooks.relay import AdmittedCall, RelayVerifier
+
+API_TIMEOUT_S = 30
+RING_S = 30
+ANSWER_TIMEOUT_S = 180
+"""Covers the ringing and three tries at the PIN. It matters only if Twilio's report of a call's end is lost."""
+TICKET_AGE_S_MAX = 60
+
+
+class Phone:
+    """Calls to and from a Twilio number, whose ConversationRelay does the speech. See tools/docs/agents/phone.md."""
+
+    name = PHONE_THREAD
+    """The id of each user's thread."""
+
+    def __init__(
+        self,
+        *,
+        account_sid: str,
+        auth_token: str,
+        number: str,
+        url: str,
+        speech: Mapping[str, str] | None = None,
+        api_url: str = "https://api.twilio.com",
+    ) -> None:
+        """Create the channel. In Twilio's console, send the number's calls to URL/channels/phone#rc=3&rp=all.
+
+        Args:
+            account_sid: The account's id.
+            auth_token: Its auth token.
+            number: The assistant's number, such as "+15550100".
+            url: The gateway's public address, such as "https://agent.example.com".
+            speech: Attributes of Twilio's <ConversationRelay>, such as `{"language": "en-GB"}`.
+            api_url: That of another Twilio region.
+
+        Raises:
+            ValueError: An argument is invalid.
+            ConfigError: The webhooks extra is not installed.
+        """
+        self._verifier = webhooks.Twilio(auth_token, url=url)
+        if not url.startswith("https://"):
+            raise ValueError(f"Twilio connects calls only over TLS, but url is {url!r}; use an https:// address")
+        reserved = sorted({*menu.OWN_ATTRIBUTES, "url"}.intersection(speech or ()))
+        if reserved:
+            raise ValueError(f"the channel sets {', '.join(reserved)} itself; remove that from `speech`")
+        from twilio.http.http_client import TwilioHttpClient
+        from twilio.rest import Client
+
+        self._client = Client(account_sid, auth_token, http_client=TwilioHttpClient(timeout=API_TIMEOUT_S))
+        self._client.api.base_url = api_url
+        self._auth_token = auth_token
+        self._number = number
+        self._menu = Menu(url=url, auth_token=auth_token, attributes=speech or {})
+        self._directory = Directory(self.name)
+        self._links = PhoneLinks(self, self._directory)
+
+    async def call(self, ctx: Context, text: str) -> bool:
+        """Ring the task's user, and say a text once they have keyed in their PIN. They can then talk as in any call.
+
+        It waits like `ctx.sleep`, for up to three minutes, so do not call it in a step or a tool. A retry does not
+        ring again.
+
+        Args:
+            ctx: The task's context.
+            text: What to say first. It becomes a message in the thread "phone".
+
+        Returns:
+            Whether the user was reached. False if no number is linked, it is locked or busy, nobody picks up, a
+            voicemail does, or Twilio fails.
+
+        Raises:
+            InvalidRequest: The text is empty.
+
+        Examples:
+            ```python
+            if not await phone.call(ctx, "Your train leaves in 20 minutes."):
+                await ctx.threads.get("telegram").say("Your train leaves in 20 minutes.")
+            ```
+        """
+        if not isinstance(text, str) or not text.strip():
+            raise InvalidRequest(f"cannot say {text!r:.100} in a call; pass a string that is not empty")
+        link = await self._links.read(ctx)
+        line = await self._links.read_line(ctx)
+        if link is None or line is None or line.is_locked:
+            return False
+        token = await ctx.uuid("phone.call")
+        waiter = Waiter(ctx.task_id, f"phone-{token.hex}")
+        if not await self._place_call(ctx, link.address, Progress(waiter=waiter)):
+            return False
+        if not await ctx.wait_for(waiter.signal, timeout_s=ANSWER_TIMEOUT_S, default=False):
+            return False
+        await ctx.threads.get(self.name).say(text)
+        return True
+
+    async def is_linked(self, ctx: Context) -> bool:
+        """Return whether the task's user has linked a number, without which `call` cannot reach them.
+
+        Args:
+            ctx: The task's context.
+        """
+        return await self._links.read(ctx) is not None
+
+    async def invite(self, code: str) -> str:
+        """Return what a user must do to link their number.
+
+        Args:
+            code: What they must key in.
+        """
+        return f"Call {self._number}, and key in {' '.join(textwrap.wrap(code, 4))} and then #"
+
+    def install(self, app: App, task: str) -> None:
+        """Add the channel's tasks and webhooks to an app, for `App.channel`.
+
+        Args:
+            app: The app.
+            task: The name of the task that takes the turns.
+        """
+        links = self._links
+        receptionist = Receptionist(links, self._menu.digits, self._place_call)
+        functions: dict[str, Callable[..., Any]] = {
+            "link": links.link,
+            "address": links.address,
+            "unlink": links.unlink,
+            "reindex": links.reindex,
+            "directory": self._directory.serve,
+            "route": Switchboard(self._directory, self._menu.digits).route,
+            "answer": receptionist.answer,
+            "call_back": receptionist.call_back,
+            "enrol": receptionist.enrol,
+        }
+        for action, function in functions.items():
+            register_task(app, function, channel=self.name, action=action)
+        verifier = self._verifier
+        app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
+        app.webhook(menu.RELAY_PATH, verify=_Relay(self._auth_token, self._menu, task))(lambda _: None)
+
+    async def _accept(self, request: WebhookRequest) -> Submit | Reply:
+        event = self._menu.on_request(request)
+        if isinstance(event, Reply):
+            return event
+        return Submit(
+            channel_task(self.name, "route"), {"event": event}, user=directory_user(event.number), priority="P0"
+        )
+
+    async def _reply(self, request: WebhookRequest, outcome: Outcome) -> Reply:
+        if outcome.state == "pending":
+            return menu.keep_waiting(self._verifier.resume_url(request))
+        if outcome.state == "failed":
+            return menu.hang_up(menu.UNAVAILABLE)
+        return self._menu.on_verdict(request, Verdict.from_json(outcome.result))
+
+    async def _place_call(self, ctx: Context, number: str, progress: Progress) -> bool:
+        """Have Twilio ring a number, at most once. Return False if it has refused."""
+        try:
+            return await ctx.step(Step("phone.call", at_most_once=True), self._create_call, number, progress)
+        except OutcomeUnknown:
+            return True
+
+    async def _create_call(self, number: str, progress: Progress) -> bool:
+        from twilio.base.exceptions import TwilioRestException
+
+        options = {"url": self._menu.url_for(progress), "timeout": RING_S}
+        if progress.waiter:
+            options["status_callback"] = self._menu.url_for(replace(progress, stage=Stage.ENDED))
+        log = current_context().log
+        try:
+            await asyncio.to_thread(self._client.calls.create, to=number, from_=self._number, **options)
+        except TwilioRestException as error:
+            log.warning("the call was not placed: Twilio has answered %s with error %s", error.status, error.code)
+            return False
+        except OSError as error:  # The request may have arrived all the same.
+            log.warning("the call may not have been placed: %s", type(error).__name__)
+        return True
+
+
+class _Relay(RelayVerifier):
+    """The signature of the handshake is the same for every call, so only the ticket says who is calling."""
+
+    covers_path = True
+
+    def __init__(self, auth_token: str, call_menu: Menu, task: str) -> None:
+        from twilio.request_validator import RequestValidator
+
+        self._validator = RequestValidator(auth_token)
+        self._menu = call_menu
+        self._task = task
+
+    async def verify(self, request: WebhookRequest) -> str:
+        signature = request.headers.get("x-twilio-signature", "")
+        urls = [self._menu.relay_url, f"{self._menu.relay_url}/"]  # Twilio may sign a handshake's URL with a slash.
+        if not any(self._validator.validate(url, {}, signature) for url in urls):
+            raise Forbidden("X-Twilio-Signature is missing or wrong; check the auth token and the channel's url")
+        return "handshake"
+
+    def admit(self, request: WebhookRequest) -> AdmittedCall:
+        match request.json():
+            case {"type": "setup", "callSid": str(call_id), "customParameters": {"ticket": str(sealed)}}:
+                ticket = self._menu.tickets.open(sealed, Ticket, age_s_max=TICKET_AGE_S_MAX)
+                if ticket.call_id == call_id:
+                    return AdmittedCall(user=ticket.user, task=self._task, after=ticket.after, greeting=ticket.greeting)
+        raise Forbidden("the first message has no ticket for its call")

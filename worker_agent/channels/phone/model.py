@@ -1,0 +1,113 @@
+"""What a call's webhooks and tasks pass to each other. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+import msgspec
+
+from worker_agent.channels.model import crosses_releases
+
+CODE_DIGITS = 12
+"""Of a link code. With 1,000 codes open, one guess in a billion is right, and three guesses cost a call."""
+
+
+class Stage(StrEnum):
+    """Why Twilio requests a URL."""
+
+    RINGING = "ringing"
+    """A call has begun."""
+    KEYED = "keyed"
+    """The caller has keyed in a PIN or a link code."""
+    CALLED_BACK = "called back"
+    """The call that follows a link code has been picked up."""
+    CHOSEN = "chosen"
+    """The user has keyed in a new PIN."""
+    REPEATED = "repeated"
+    """They have keyed it in again."""
+    DISCONNECTED = "disconnected"
+    """The WebSocket has closed."""
+    ENDED = "ended"
+    """A call of `Phone.call` is over, or was not picked up."""
+
+
+@crosses_releases
+@dataclass(frozen=True)
+class Waiter:
+    """The task in `Phone.call`, and the signal that tells it whether the user is on the line."""
+
+    task_id: str
+    signal: str
+
+
+@dataclass(frozen=True)
+class Progress:
+    """How far a call has got. It travels in the URLs that Twilio is given, sealed."""
+
+    stage: Stage = Stage.RINGING
+    tries: int = 0
+    """The entries in this call that were refused."""
+    waiter: Waiter | None = None
+    user: str = ""
+    since_ms: int = 0
+    """In a call back: whose link code it was, and when they asked for it."""
+    new_pin: str = ""
+    """Until it has been repeated."""
+
+
+@crosses_releases
+@dataclass(frozen=True)
+class CallEvent:
+    """A request of Twilio that needs a task. A task's arguments are stored, so the digits are sealed."""
+
+    stage: Stage
+    call_id: str
+    number: str
+    """The user's end of the call. Unless we have placed it, this may be forged."""
+    sealed_digits: str = ""
+    is_code: bool = False
+    waiter: Waiter | None = None
+    user: str = ""
+    since_ms: int = 0
+    """As in `Progress`."""
+
+
+class Decision(StrEnum):
+    """What becomes of a call."""
+
+    CONNECT = "connect"
+    WRONG = "wrong"
+    LOCKED = "locked"
+    CALLING_BACK = "calling back"
+    TAKEN = "taken"
+    """The number is linked to another user."""
+    HANG_UP = "hang up"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """A task's answer to a `CallEvent`. The other fields are for CONNECT."""
+
+    decision: Decision
+    user: str = ""
+    after: int = 0
+    greeting: str = ""
+    """As in `AdmittedCall`."""
+    issued_ms: int = 0
+    """The ticket counts from this Unix time, so that replaying a request yields no fresh one."""
+
+    @classmethod
+    def from_json(cls, result: object) -> Verdict:
+        """Return a task's result."""
+        return msgspec.convert(result, cls)
+
+
+@dataclass(frozen=True)
+class Ticket:
+    """Lets one call's WebSocket speak as a user. It passes through Twilio, sealed."""
+
+    call_id: str
+    user: str
+    after: int
+    greeting: str

@@ -1,0 +1,237 @@
+"""The tasks that decide who is on the line: `route` finds the user, and `answer` and `enrol` run as that user."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from coordinator.common.model.errors import (
+    QueueFull,
+    QuotaExceeded,
+    TaskError,
+    TaskFinished,
+    TaskNotFound,
+    UserErased,
+    UserSuspended,
+)
+from coordinator.features.threads.model import PHONE_THREAD, channel_task
+from worker_agent.channels.common import now_ms, submit_detached
+from worker_agent.channels.directory import Directory, Entry
+from worker_agent.channels.links import CODE_TTL_S, Links, linked_threads
+from worker_agent.channels.phone import pins
+from worker_agent.channels.phone.model import CODE_DIGITS, CallEvent, Decision, Progress, Stage, Verdict, Waiter
+from worker_agent.channels.phone.seal import Seal
+from worker_agent.sdk.context import Context, current_context
+
+DEADLINE_S = 30
+"""Of the tasks that a caller waits for."""
+CALL_BACK_DELAY_S = 6
+"""The caller must have heard the announcement and hung up."""
+RECONNECTIONS_MAX = 5
+STABLE_MS = 30_000
+"""So many reconnections end a call, unless a connection between them has lasted this long."""
+
+HELLO = "Hello. How can I help?"
+PIN_IS_SET = "Your PIN is set. How can I help?"
+RECONNECTED = "Sorry, the line dropped for a moment."
+LOCK_NOTICE = (
+    "Somebody has called from your number and keyed in too many wrong PINs, so calls are now locked. "
+    "To unlock them, link your phone again and choose a new PIN."
+)
+
+PlaceCall = Callable[[Context, str, Progress], Awaitable[bool]]
+
+
+@dataclass(frozen=True)
+class Line:
+    """What is stored with a user about their calls. Unlinking deletes it."""
+
+    pin_hash: str
+    wrong_pins: int = 0
+    call_id: str = ""
+    """Of the latest call in which the PIN was right."""
+    after: int = 0
+    """The thread's length at that time."""
+    connected_ms: int = 0
+    reconnections: int = 0
+
+    @property
+    def is_locked(self) -> bool:
+        """Whether no PIN is accepted."""
+        return self.wrong_pins >= pins.WRONG_PINS_MAX
+
+
+class PhoneLinks(Links):
+    """Links whose codes can be keyed in."""
+
+    def new_code(self) -> str:
+        """See `Links.new_code`."""
+        return f"{secrets.randbelow(10**CODE_DIGITS):0{CODE_DIGITS}d}"
+
+    async def read_line(self, ctx: Context) -> Line | None:
+        """Return what is stored about the calls of a linked user."""
+        stored = await ctx.state.get(self.details_key)
+        return Line(**stored) if stored else None
+
+    async def write_line(self, ctx: Context, line: Line) -> None:
+        """Store it."""
+        await ctx.state.put(self.details_key, line)
+
+
+class Switchboard:
+    """The task `route`. It runs as the directory user of the caller's number, so it can read that entry itself."""
+
+    def __init__(self, directory: Directory, digits: Seal) -> None:
+        self._directory = directory
+        self._digits = digits
+
+    async def route(self, ctx: Context, event: CallEvent) -> Verdict:
+        """Decide what becomes of a call."""
+        if event.stage is Stage.ENDED:
+            await _tell(ctx, event.waiter, is_on_line=False)
+            return Verdict(Decision.HANG_UP)
+        try:
+            if event.stage is Stage.REPEATED:
+                return await self._enrol(ctx, event)
+            if event.is_code:
+                return await self._redeem_code(ctx, event)
+            return await self._pass_on(ctx, event)
+        except (UserErased, UserSuspended, QuotaExceeded, QueueFull, TaskError) as error:
+            ctx.log.warning("refused a call: %s", error)
+            return Verdict(Decision.HANG_UP)
+
+    async def _pass_on(self, ctx: Context, event: CallEvent) -> Verdict:
+        stored = await ctx.state.get(self._directory.state_key(event.number))
+        if stored:
+            with suppress(UserErased):
+                return Verdict.from_json(await _ask(ctx, Entry(**stored), "answer", {"event": event}))
+        # A stranger hears the same as a user who has mistyped.
+        return Verdict(Decision.WRONG if event.stage is Stage.KEYED else Decision.HANG_UP)
+
+    async def _redeem_code(self, ctx: Context, event: CallEvent) -> Verdict:
+        """Call the number back. The caller could have forged it, to take it from its owner or to have it rung."""
+        entry = await self._directory.take(ctx, self._digits.open(event.sealed_digits, str))
+        if entry is None or await now_ms(ctx) > entry.since_ms + 1000 * CODE_TTL_S:
+            return Verdict(Decision.WRONG)
+        arguments = {"number": event.number, "since_ms": entry.since_ms}
+        task = channel_task(PHONE_THREAD, "call_back")
+        await submit_detached(ctx, task, arguments, user=entry.user, since_ms=entry.since_ms)
+        return Verdict(Decision.CALLING_BACK)
+
+    async def _enrol(self, ctx: Context, event: CallEvent) -> Verdict:
+        number_key = self._directory.state_key(event.number)
+        holder = await ctx.state.get(number_key)
+        if holder and holder["user"] != event.user:
+            with suppress(UserErased):
+                if await _ask(ctx, Entry(**holder), "address", {}) == event.number:
+                    return Verdict(Decision.TAKEN)
+        entry = Entry(event.user, event.since_ms)
+        verdict = Verdict.from_json(await _ask(ctx, entry, "enrol", {"event": event}))
+        await ctx.state.put(number_key, entry)
+        return verdict
+
+
+class Receptionist:
+    """The tasks that run as the user. Each is serial, so PINs cannot be tried in parallel."""
+
+    def __init__(self, links: PhoneLinks, digits: Seal, place_call: PlaceCall) -> None:
+        self._links = links
+        self._digits = digits
+        self._place_call = place_call
+
+    async def call_back(self, ctx: Context, number: str, since_ms: int) -> None:
+        """Call a number from which the user's link code was keyed in, so that they can choose a PIN."""
+        await ctx.sleep(CALL_BACK_DELAY_S)
+        await self._place_call(ctx, number, Progress(Stage.CALLED_BACK, user=ctx.user, since_ms=since_ms))
+
+    async def enrol(self, ctx: Context, event: CallEvent) -> Verdict:
+        """Link a number with a new PIN, and connect its call."""
+        pin_hash = await ctx.step("hash", self._hash, event.sealed_digits)
+        await self._links.replace(ctx, event.number, event.since_ms)
+        return await self._connect(ctx, Line(pin_hash), event, PIN_IS_SET)
+
+    async def answer(self, ctx: Context, event: CallEvent) -> Verdict:
+        """Connect a call whose PIN is right, or was right before its connection broke."""
+        link = await self._links.read(ctx)
+        line = await self._links.read_line(ctx)
+        if link is None or line is None or link.address != event.number:
+            return Verdict(Decision.WRONG if event.stage is Stage.KEYED else Decision.HANG_UP)
+        if event.stage is Stage.DISCONNECTED:
+            return await self._reconnect(ctx, line, event)
+        if line.is_locked:
+            return Verdict(Decision.LOCKED)
+        if await ctx.step("check", self._matches, event.sealed_digits, line.pin_hash):
+            return await self._connect(ctx, line, event, HELLO)
+
+        line = replace(line, wrong_pins=line.wrong_pins + 1)
+        await self._links.write_line(ctx, line)
+        if not line.is_locked:
+            return Verdict(Decision.WRONG)
+        for thread in await linked_threads(ctx):
+            await thread.say(LOCK_NOTICE)
+        return Verdict(Decision.LOCKED)
+
+    async def _connect(self, ctx: Context, line: Line, event: CallEvent, greeting: str) -> Verdict:
+        after = await ctx.step("position", _thread_length)
+        connected_ms = await now_ms(ctx)
+        line = Line(line.pin_hash, call_id=event.call_id, after=after, connected_ms=connected_ms)
+        await self._links.write_line(ctx, line)
+        if await _tell(ctx, event.waiter, is_on_line=True):  # That task speaks first.
+            greeting = ""
+        return Verdict(Decision.CONNECT, user=ctx.user, after=after, greeting=greeting, issued_ms=connected_ms)
+
+    async def _reconnect(self, ctx: Context, line: Line, event: CallEvent) -> Verdict:
+        if line.call_id != event.call_id:
+            return Verdict(Decision.HANG_UP)
+        connected_ms = await now_ms(ctx)
+        reconnections = 1 if connected_ms - line.connected_ms > STABLE_MS else line.reconnections + 1
+        if reconnections > RECONNECTIONS_MAX:
+            ctx.log.warning("ended a call whose WebSocket keeps failing; check the proxy, and Twilio's error log")
+            return Verdict(Decision.HANG_UP)
+        await self._links.write_line(ctx, replace(line, connected_ms=connected_ms, reconnections=reconnections))
+        after = await ctx.step("position", _position_to_resume, line.after)
+        return Verdict(Decision.CONNECT, user=ctx.user, after=after, greeting=RECONNECTED, issued_ms=connected_ms)
+
+    async def _hash(self, sealed_pin: str) -> str:
+        return await asyncio.to_thread(pins.hash_pin, self._digits.open(sealed_pin, str))
+
+    async def _matches(self, sealed_pin: str, pin_hash: str) -> bool:
+        return await asyncio.to_thread(pins.matches, self._digits.open(sealed_pin, str), pin_hash)
+
+
+async def _ask(ctx: Context, entry: Entry, action: str, arguments: dict[str, Any]) -> Any:
+    """Return the result of a task of an entry's user. Raises UserErased if the entry is void."""
+    task = channel_task(PHONE_THREAD, action)
+    task_id = await submit_detached(
+        ctx, task, arguments, user=entry.user, since_ms=entry.since_ms, deadline_s=DEADLINE_S
+    )
+    return await ctx.result(task_id)
+
+
+async def _tell(ctx: Context, waiter: Waiter | None, *, is_on_line: bool) -> bool:
+    """Signal the task that has placed a call. Return whether there still is one."""
+    if waiter is None:
+        return False
+    try:
+        await ctx.signal(waiter.task_id, waiter.signal, is_on_line)
+    except (TaskFinished, TaskNotFound):
+        return False
+    return True
+
+
+async def _thread_length() -> int:
+    status = await current_context().threads.get(PHONE_THREAD)._status()
+    return status.thread.length
+
+
+async def _position_to_resume(call_start: int) -> int:
+    """Return the position before the last reply, which may not have been played, unless the caller has cut it off."""
+    page = await current_context().threads.get(PHONE_THREAD)._page(before=0, limit=10)
+    last_turn = page.thread.last_turn
+    reports = [each.position for each in page.events if each.type == "heard" and each.turn_position >= last_turn]
+    position = max(call_start, last_turn - 1, *reports)
+    return min(position, page.thread.length)  # The thread may have been deleted during the call.

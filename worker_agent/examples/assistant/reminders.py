@@ -1,0 +1,123 @@
+"""Reminders. Each is one of the user's schedules, and a state key of the same name, by which it is listed."""
+
+import hashlib
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Annotated
+
+from pydantic import Field
+
+from worker_agent import App, Context, UserFacingError
+
+from . import agenda, services
+
+PREFIX = "reminders/"
+REMINDERS_MAX = 80
+"""A user has 100 schedules, and the loops need 15."""
+CALL_AGAIN_S = 300
+
+app = App()
+
+
+@dataclass(frozen=True)
+class Reminder:
+    """What to say, and when."""
+
+    text: str
+    line: str
+    """Describes and identifies it."""
+    cron: str
+    by_call: bool
+
+
+async def remind(
+    ctx: Context,
+    text: Annotated[str, Field(min_length=1, max_length=1_000)],
+    at: datetime | None = None,
+    in_minutes: Annotated[float, Field(gt=0, le=1e6)] | None = None,
+    cron: str | None = None,
+    by_call: bool = False,
+) -> str:
+    """Remind the user of something. Give exactly one of at, in_minutes and cron.
+
+    Args:
+        text: What to tell them.
+        at: Once, at this local time of the user. Leave out the offset.
+        in_minutes: Once, after so many minutes.
+        cron: Repeatedly, at these local times, such as "30 7 * * MON-FRI".
+        by_call: Ring them, if they have asked for that.
+    """
+    if len([each for each in (at, in_minutes, cron) if each]) != 1:
+        raise UserFacingError("Give exactly one of at, in_minutes and cron.")
+    if by_call and not (services.phone and await services.phone.is_linked(ctx)):
+        raise UserFacingError("The user has not linked a phone number, so you cannot call them.")
+    if len(await ctx.state.keys(PREFIX)) >= REMINDERS_MAX:
+        raise UserFacingError(f"The user already has {REMINDERS_MAX} reminders. Ask them which to cancel.")
+
+    if in_minutes:
+        at = (await ctx.now()).astimezone(UTC) + timedelta(minutes=in_minutes)
+    if at:
+        at = await agenda.in_user_zone(ctx, at)
+        if at < await ctx.now():
+            raise UserFacingError(f"That time has passed. It is now {await agenda.describe_time(ctx)}.")
+    when = f"{at:%a %Y-%m-%d %H:%M %Z}" if at else f"cron {cron}"
+    line = f"{'Call' if by_call else 'Reminder'} ({when}): {' '.join(text.split())}"
+    await save(ctx, Reminder(text=text, line=line, cron=cron or "", by_call=by_call), at)
+    return line
+
+
+async def save(ctx: Context, reminder: Reminder, at: datetime | None = None) -> None:
+    """Schedule a reminder, and list it."""
+    name = name_of(reminder.line)
+    clock = await agenda.read_clock(ctx)
+    if reminder.cron and not clock.timezone:
+        raise UserFacingError(agenda.NO_ZONE)
+    await ctx.schedule(name, send_reminder, {"name": name}, at=at, cron=reminder.cron or None, timezone=clock.timezone)
+    await ctx.state.put(name, vars(reminder))
+
+
+async def read_all(ctx: Context) -> list[Reminder]:
+    """Return the reminders that are still to come."""
+    stored = [await ctx.state.get(name) for name in await ctx.state.keys(PREFIX)]
+    return [Reminder(**each) for each in stored if each]
+
+
+async def remove(ctx: Context, line: str) -> bool:
+    """Cancel a reminder, and return whether it existed."""
+    name = name_of(line)
+    was_found = await ctx.state.get(name) is not None
+    await ctx.state.delete(name)
+    await ctx.unschedule(name)
+    return was_found
+
+
+def name_of(line: str) -> str:
+    """Return the name of a reminder's schedule."""
+    return PREFIX + hashlib.sha256(line.encode()).hexdigest()[:16]
+
+
+@app.task(priority="P2")  # By default, a recurring run would wait behind all other work.
+async def send_reminder(ctx: Context, name: str) -> None:
+    """Send a reminder. The user chose its time, so quiet hours do not hold it."""
+    stored = await ctx.state.get(name)
+    if stored is None:  # It was cancelled after this run had been queued.
+        return
+    reminder = Reminder(**stored)
+    if not reminder.cron:
+        await ctx.state.delete(name)
+    await ctx.commit()
+
+    text = f"Reminder: {reminder.text}"
+    if reminder.by_call and services.phone:
+        if await services.phone.call(ctx, text):
+            return
+        await agenda.add(ctx, "call_again", text, delay_s=CALL_AGAIN_S)
+    await agenda.tell(ctx, text, is_urgent=True)
+
+
+@app.task(loop="*/5 * * * *", priority="P3")
+async def call_again(ctx: Context) -> None:
+    """Ring once more for the reminders whose call the user has missed."""
+    missed = await agenda.take_due(ctx, "call_again")
+    if missed and services.phone:
+        await services.phone.call(ctx, "\n".join(missed))

@@ -1,0 +1,79 @@
+"""Correct a prompt that the provider refuses. `Corrector` decides how."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any, TypeVar
+
+from pydantic_ai import messages as parts
+from pydantic_ai.models import Model
+from pydantic_ai.models.wrapper import WrapperModel
+
+from worker_agent.integrations.common.history import Json
+from worker_agent.integrations.common.refusals import ConversationSource, Corrector
+from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
+from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.context import current_context
+
+T = TypeVar("T")
+
+
+class Correcting(WrapperModel):
+    """Corrects a prompt that the provider refuses, and sends it again."""
+
+    def __init__(self, wrapped: Model, source: ConversationSource | None) -> None:
+        super().__init__(wrapped)
+        self._source = source
+
+    async def request(self, messages: list[parts.ModelMessage], *args: Any, **kwargs: Any) -> parts.ModelResponse:
+        return await self._send(lambda sent: self.wrapped.request(sent, *args, **kwargs), messages)
+
+    @asynccontextmanager
+    async def request_stream(
+        self, messages: list[parts.ModelMessage], *args: Any, **kwargs: Any
+    ) -> AsyncGenerator[Any]:
+        async with AsyncExitStack() as stack:
+
+            def open_stream(sent: list[parts.ModelMessage]) -> Awaitable[Any]:
+                return stack.enter_async_context(self.wrapped.request_stream(sent, *args, **kwargs))
+
+            yield await self._send(open_stream, messages)
+
+    async def _send(
+        self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
+    ) -> T:
+        corrector = Corrector(Adapter(current_context()), DIALECT, model=self.model_name, source=self._source)
+        if corrector.knows_refusals:  # Converting a long history takes time.
+            messages = _join_requests(await corrector.before_request(_split_requests(messages)))
+        while True:
+            try:
+                result = await call(messages)
+            except Exception as error:
+                corrected = await corrector.after_refusal(_split_requests(messages), error)
+                if not corrected:
+                    raise
+                messages = _join_requests(corrected)
+            else:
+                corrector.after_success()
+                return result
+
+
+def _split_requests(messages: list[parts.ModelMessage]) -> list[Json]:
+    """Give each part of a request a message of its own. Pydantic AI joins requests, also those of different turns."""
+    split: list[Json] = []
+    for message in dump(messages):
+        is_request = message["kind"] == "request"
+        split += [message | {"parts": [part]} for part in message["parts"]] if is_request else [message]
+    return split
+
+
+def _join_requests(messages: list[Json]) -> list[parts.ModelMessage]:
+    """Reverse `_split_requests`."""
+    joined: list[Json] = []
+    for message in messages:
+        if joined and joined[-1]["kind"] == message["kind"] == "request":
+            joined[-1] = message | {"parts": [*joined[-1]["parts"], *message["parts"]]}
+        else:
+            joined.append(message)
+    return parts.ModelMessagesTypeAdapter.validate_python(joined)

@@ -1,0 +1,285 @@
+"""The capability `Durability`, whose hooks connect an agent's run to the task's steps, history and thread."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
+
+from pydantic_ai import (
+    AgentRunResult,
+    CallToolsNode,
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRequestNode,
+    RunContext,
+    ToolDenied,
+    ToolFailed,
+    UserError,
+)
+from pydantic_ai import durable_exec as durable
+from pydantic_ai import messages as parts
+from pydantic_ai.agent import EventStreamHandler
+from pydantic_ai.capabilities import WrapRunHandler
+from pydantic_ai.external_events import ExternalEventWaiter
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.toolsets import AbstractToolset
+
+from coordinator.features.threads.model import PHONE_THREAD
+from worker_agent.errors import NonDeterministic, NotConnected, PermanentError, Suspended, Throttled
+from worker_agent.integrations.common import steps
+from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
+from worker_agent.integrations.pydantic_ai.correcting import Correcting
+from worker_agent.integrations.pydantic_ai.front_end import front_end_results
+from worker_agent.integrations.pydantic_ai.history import (
+    History,
+    current_turn,
+    restore_system_prompt,
+    save_so_far,
+    turn_of,
+)
+from worker_agent.integrations.pydantic_ai.messages import attach_files, stable_digest, stored_content, tool_results
+from worker_agent.integrations.pydantic_ai.operations import REMEDY, Signals, Steps, run_token, step_options
+from worker_agent.integrations.pydantic_ai.reply import (
+    Reply,
+    Streaming,
+    add_thread_input,
+    current_reply,
+    emit_text,
+    show_response,
+    think_little,
+)
+from worker_agent.runtime.metering.attribution import current_owner
+from worker_agent.runtime.replay.scopes import branch_name
+from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.context import current_context
+
+Deps = TypeVar("Deps")
+
+
+is_outermost_run = ContextVar("is_outermost", default=False)
+"""Whether the handler itself has started the innermost run."""
+
+
+class Durability(durable.BaseDurabilityCapability[Deps]):
+    """Makes an agent's model requests and tool calls steps of the running task. Outside a task it does nothing.
+
+        durability = Durability(event_stream_handler=emit_text)
+        agent = Agent("openai:gpt-6.1-terra", name="assistant", capabilities=[durability])
+
+    A tool's changes to `deps` are recorded with its step. Keep them in public fields that their class annotates.
+
+    Args:
+        approve: Decides on each tool call that needs an approval. With None, the run returns them as usual.
+        event_stream_handler: Receives the run's events as they happen, and not again in a replay. See `emit_text`.
+        models: Other `Model` instances that runs may use, by a name of your choice.
+        name: Names the steps, if the agent has no name.
+        stream: If false, a thread does not get the agent's text, and a run without `History` is private.
+    """
+
+    engine_spec = durable.DurabilityEngineSpec(
+        engine_name="Fleet Coordinator",
+        durable_unit_noun="step",
+        durable_container_noun="task",
+        codec=durable.JSON_CODEC,
+        serialization_failure=lambda error: PermanentError(f"cannot store a result as JSON: {error}"),
+        toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+        control_flow_error_types=(Suspended, Throttled),
+        nondeterminism_error_types=(NonDeterministic,),
+    )
+    _records_wrapper_toolset_leaves = True
+
+    def __init__(
+        self,
+        *,
+        approve: Approver | None = ask_caller,
+        event_stream_handler: EventStreamHandler[Deps] | None = None,
+        models: Mapping[str, Model] | None = None,
+        name: str | None = None,
+        stream: bool = True,
+    ) -> None:
+        super().__init__(models=models, event_stream_handler=event_stream_handler, name=name)
+        self._approve = approve
+        self._streams = stream
+        self._emits_text = event_stream_handler is emit_text
+
+    @property
+    def in_durable_context(self) -> bool:
+        return current_owner.get().context is not None
+
+    def get_durable_operation_backend(self) -> durable.DurableOperationBackend[Any]:
+        return Steps(self.name, self.default_model_id, records_events=not self._emits_text)
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Deps]) -> AbstractToolset[Deps] | None:
+        if self.in_durable_context:
+            toolset.apply(_refuse_custom_toolset)
+        return super().get_wrapper_toolset(toolset)
+
+    async def wrap_run(self, ctx: RunContext[Deps], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        if not self.in_durable_context:
+            return await handler()
+        token = await steps.draw_token(current_context(), f"{self.name}__run", stable_digest(ctx.prompt))
+        adapter = Adapter(current_context())
+        run = partial(super().wrap_run, ctx, handler=handler)
+        is_outermost = not run_token.get() and not adapter.step_name
+        is_reply = self._streams and adapter.is_own_message(ctx.prompt) and ctx.agent and ctx.agent.output_type is str
+        is_shown = is_outermost and adapter.ctx.thread and (is_reply or self._emits_text or turn_of(ctx))
+        if is_outermost and is_reply and not turn_of(ctx) and not ctx.messages:
+            # The reply to the user's message gets the conversation even if the application has passed none.
+            history = History(adapter.ctx)
+            ctx.messages[:] = await history.load()
+            run = partial(history.wrap_run, ctx, handler=run)
+        transcript = Reply(adapter) if is_shown else None
+        # In `replay_scope`, its instrumentation drops the spans of replayed steps.
+        with (
+            steps.setting(run_token, token.value),
+            steps.setting(is_outermost_run, is_outermost),
+            steps.setting(current_reply, transcript),
+            durable.replay_scope(),
+        ):
+            result = await run()
+        if transcript:
+            await transcript.add_results(tool_results(result.new_messages()))
+        return result
+
+    async def before_node_run(self, ctx: RunContext[Deps], *, node: Any) -> Any:
+        if isinstance(node, CallToolsNode) and node.model_response.tool_calls:
+            await save_so_far(ctx)
+        if isinstance(node, ModelRequestNode) and not ctx.run_step:
+            await restore_system_prompt(ctx)
+            if is_outermost_run.get() and turn_of(ctx):
+                attach_files(Adapter(current_context()).client_files(), node.request)
+        transcript = current_reply.get()
+        if transcript and isinstance(node, CallToolsNode):
+            await show_response(transcript, ctx, node.model_response)
+        elif transcript and isinstance(node, ModelRequestNode) and not ctx.run_step and ctx.prompt is not None:
+            await add_thread_input(transcript, ctx, node.request)
+        return await super().before_node_run(ctx, node=node)
+
+    async def before_model_request(
+        self, ctx: RunContext[Deps], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        await save_so_far(ctx)
+        transcript = current_reply.get()
+        if transcript:
+            await transcript.add_results(tool_results(ctx.messages) if transcript.open else {})
+            # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
+            attach_files(transcript.files, ctx.messages[-1])
+            transcript.files = []
+            # A validator may reject the text, and then the user must not have seen it.
+            is_checked = bool(getattr(ctx.agent, "_output_validators", ()))
+            # If other code has requested a stream, that code decides what to emit.
+            is_ours = self._emits_text or (self._streams and not request_context.streaming and not is_checked)
+            is_text = request_context.model_request_parameters.output_mode in ("text", "tool")
+            transcript.is_speaking = transcript.has_draft = is_ours and is_text
+            thread = transcript.adapter.ctx.thread
+            if thread and thread.id == PHONE_THREAD:
+                think_little(request_context)
+        return await super().before_model_request(ctx, request_context)
+
+    async def after_model_request(self, ctx: RunContext[Deps], **call: Any) -> parts.ModelResponse:
+        transcript = current_reply.get()
+        if transcript:
+            transcript.is_speaking = False
+        return await super().after_model_request(ctx, **call)
+
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        transcript = current_reply.get()
+        is_speaking = transcript and transcript.is_speaking and transcript.adapter.step_name
+        can_stream = getattr(model, "stream_function", True)  # A FunctionModel may have none.
+        wrapper: Model | None = Streaming(model) if is_speaking and can_stream else None
+        if not self.in_durable_context or not Adapter(current_context()).step_name:
+            return wrapper
+        innermost = current_turn.get()
+        # A delegate inherits the turn, but its prompt is not the conversation.
+        source = innermost.source if innermost and is_outermost_run.get() else None
+        return Correcting(wrapper or model, source)
+
+    async def prepare_tools(self, ctx: RunContext[Deps], tool_defs: list[Any]) -> list[Any]:
+        if self.in_durable_context and tool_defs and not any(each.durable is False for each in tool_defs):
+            steps.check_shared(current_context(), steps.Shared(ctx.deps, "deps", REMEDY))
+        return await super().prepare_tools(ctx, tool_defs)
+
+    async def wrap_tool_execute(self, ctx: RunContext[Deps], **call: Any) -> Any:
+        if not self.in_durable_context:
+            return await super().wrap_tool_execute(ctx, **call)
+        context = current_context()
+        tool = call["tool_def"]
+        async with (
+            context.workspace() if step_options(tool).get("workspace") else nullcontext(),
+            steps.tool_call(context),
+        ):
+            if tool.durable is not False:
+                with _telling_model_of_connections():
+                    return await super().wrap_tool_execute(ctx, **call)
+            branch = f"{run_token.get()}/{ctx.run_step}/{call['call'].tool_call_id}"
+            with (
+                Adapter(context).acting_for_handler(),
+                steps.setting(branch_name, branch),
+                _telling_model_of_connections(),
+            ):
+                result = await super().wrap_tool_execute(ctx, **call)
+            turn = turn_of(ctx)
+            if turn:
+                await turn.report({call["call"].tool_call_id: stored_content(result)})
+            return result
+
+    async def on_tool_execute_error(self, ctx: RunContext[Deps], **call: Any) -> Any:
+        transcript = current_reply.get()
+        if transcript:
+            transcript.fail(call["call"].tool_call_id)
+        return await super().on_tool_execute_error(ctx, **call)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Deps], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        if not self.in_durable_context:
+            return None
+        results = await front_end_results(ctx, requests.calls)
+        approvals = await self._decide(ctx, requests.approvals)
+        return requests.build_results(approvals=approvals, calls=results) if approvals or results else None
+
+    async def _decide(self, ctx: RunContext[Deps], asked: list[parts.ToolCallPart]) -> dict[str, bool | ToolDenied]:
+        """Return the decisions on some tool calls, by their ids."""
+        if not self._approve or not asked:
+            return {}
+        calls = [PendingCall(each.tool_call_id, each.tool_name, each.args_as_dict()) for each in asked]
+        denials = await decide(
+            current_context(),
+            calls,
+            approve=self._approve,
+            run=run_token.get(),
+            turn=turn_of(ctx),
+            transcript=current_reply.get(),
+        )
+        answers = zip(asked, denials, strict=True)
+        return {call.tool_call_id: ToolDenied(denial) if denial else True for call, denial in answers}
+
+    async def durable_sleep(self, seconds: float) -> None:
+        ctx = current_context()
+        with Adapter(ctx).acting_for_handler():
+            await ctx.sleep(max(seconds, 0))
+
+    def external_event_waiter(self) -> ExternalEventWaiter:
+        return Signals()
+
+
+@contextmanager
+def _telling_model_of_connections() -> Iterator[None]:
+    """Make a missing connection the tool's result, so that the model can offer to connect it."""
+    try:
+        yield
+    except NotConnected as error:
+        raise ToolFailed(str(error)) from error
+
+
+def _refuse_custom_toolset(toolset: AbstractToolset[Any]) -> None:
+    packages = {kind.__module__.partition(".")[0] for kind in type(toolset).__mro__ if kind is not AbstractToolset}
+    if "pydantic_ai" not in packages:
+        raise UserError(
+            f"the tools of {type(toolset).__name__} cannot be steps, so a replay would call them again; "
+            "pass it as DynamicToolset(lambda _: toolset, id=...)"
+        )

@@ -1,0 +1,115 @@
+"""The capability `History`, which stores a conversation as its turns happen."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from itertools import dropwhile
+from typing import Any, NamedTuple, cast
+
+from pydantic_ai import AgentRunResult, RunContext, UserError
+from pydantic_ai import durable_exec as durable
+from pydantic_ai import messages as parts
+from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
+from pydantic_ai.models import Model
+
+from worker_agent.integrations.common import steps
+from worker_agent.integrations.common.carried import CarriedObject
+from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
+from worker_agent.integrations.common.refusals import ConversationSource
+from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest
+from worker_agent.sdk.context import Context
+
+
+class RunTurn(NamedTuple):
+    run_id: str | None
+    turn: TurnLog
+    source: ConversationSource | None
+    """Set if the run continues the history of a thread or of a chat client."""
+
+
+current_turn: ContextVar[RunTurn | None] = ContextVar("turn", default=None)
+"""That of the innermost run that has a `History`."""
+
+
+class History(AbstractCapability[Any]):
+    """A conversation in the user's state. As a capability of a run, it stores the turn as it happens.
+
+        history = History(ctx)
+        await agent.run(message, message_history=await history.load(), capabilities=[history])
+
+    Args:
+        ctx: The handler's context.
+        key: The state key.
+        resume: Start a run with the changes that earlier runs made to `deps`.
+    """
+
+    def __init__(self, ctx: Context, key: str = "history", *, resume: bool = True) -> None:
+        self._log = MessageLog(ctx, key, Format("tool_call_id", "content", answer_calls, DIALECT))
+        self._resume = resume
+        self._loaded: Conversation | None = None
+        """What `load` has read, until a run begins."""
+
+    async def load(self) -> list[parts.ModelMessage]:
+        """Return the messages, to pass as `message_history`. In a thread, a summary stands for the oldest ones."""
+        self._loaded = await self._log.read()
+        return parts.ModelMessagesTypeAdapter.validate_python(self._loaded.messages)
+
+    async def add(self, messages: Sequence[parts.ModelMessage]) -> None:
+        """Add messages that do not come from a run with this capability.
+
+        Args:
+            messages: The messages, oldest first.
+        """
+        await TurnLog(self._log).save(dump(messages), is_end=True)
+
+    async def clear(self) -> None:
+        """Delete the conversation."""
+        self._loaded = None
+        await self._log.clear()
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: WrapRunHandler) -> AgentRunResult[Any]:
+        """See `AbstractCapability.wrap_run`."""
+        if not durable.BaseDurabilityCapability.from_run_context(ctx):
+            raise UserError("History needs a durable agent; add Durability() to the agent's capabilities")
+        loaded = self._loaded
+        self._loaded = None
+        turn = TurnLog(self._log, stable_digest(ctx.prompt), base=loaded.state if loaded else None)
+        if self._resume and ctx.deps is not None:
+            turn.base = (loaded or await self._log.read()).state
+            turn.state = CarriedObject(ctx.deps, turn.base).changes
+        with steps.setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
+            result = await handler()
+        await turn.save(dump(result.new_messages()), is_end=True)
+        return result
+
+
+def turn_of(run: RunContext[Any]) -> TurnLog | None:
+    """Return a run's own turn. A delegate inherits the variable, but must not write to that history."""
+    innermost = current_turn.get()
+    return innermost.turn if innermost and innermost.run_id == run.run_id else None
+
+
+async def save_so_far(run: RunContext[Any]) -> None:
+    turn = turn_of(run)
+    if turn:
+        own_messages = list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))
+        await turn.save(dump(own_messages))
+
+
+async def restore_system_prompt(run: RunContext[Any]) -> None:
+    """Put the system prompt before the history. Pydantic AI keeps it in the first turn, which may be gone."""
+    innermost = current_turn.get()
+    if not (innermost and innermost.source and innermost.run_id == run.run_id and run.agent and run.messages):
+        return
+    first = run.messages[0]
+    if any(isinstance(part, parts.SystemPromptPart) for part in first.parts):
+        return
+    system = await run.agent.system_prompt_parts(
+        deps=run.deps, model=cast(Model, run.model), message_history=run.messages, prompt=run.prompt, usage=run.usage
+    )
+    if system and isinstance(first, parts.ModelRequest):
+        run.messages[0] = replace(first, parts=[*system, *first.parts])
+    elif system:  # A chat client may begin with a greeting.
+        run.messages.insert(0, parts.ModelRequest(system))

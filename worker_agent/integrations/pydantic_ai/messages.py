@@ -1,0 +1,147 @@
+"""Convert Pydantic AI's messages to and from the JSON that a history stores. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from pydantic_ai import ToolReturn
+from pydantic_ai import messages as parts
+from pydantic_core import to_jsonable_python
+
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
+from worker_agent.integrations.common.messages import Dialect, Role
+from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.runtime.replay.identity import digest
+from worker_agent.sdk.adapter import ClientMessage
+
+_VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
+
+
+def attach_files(attachments: Sequence[Json], message: parts.ModelMessage) -> None:
+    """Add attachments to the user's prompt in a message."""
+    files = [_user_content(each) for each in attachments]
+    if not files:
+        return
+    for part in message.parts:
+        if isinstance(part, parts.UserPromptPart) and isinstance(part.content, str):
+            part.content = [part.content, *files] if part.content else files
+            return
+
+
+def stored_content(result: Any) -> Any:
+    """Return a tool's result as the history stores it."""
+    value = result.return_value if isinstance(result, ToolReturn) else result
+    [request] = dump([parts.ModelRequest([parts.ToolReturnPart("", value)])])
+    return request["parts"][0]["content"]
+
+
+def tool_results(messages: Sequence[parts.ModelMessage]) -> Json:
+    """Return the results of tool calls for the transcript."""
+    return {
+        part.tool_call_id: part.model_response_str() if part.outcome == "success" else FAILED
+        for message in messages
+        for part in message.parts
+        if isinstance(part, parts.ToolReturnPart)
+    }
+
+
+def _user_content(part: Json) -> parts.UserContent:
+    if part["type"] == "text":
+        return str(part["text"])
+    if part["type"] == "file":
+        return parts.BinaryContent.from_data_uri(part["file"]["file_data"])
+    url = part["image_url"]["url"]
+    return parts.BinaryContent.from_data_uri(url) if url.startswith("data:") else parts.ImageUrl(url)
+
+
+def dump(messages: Sequence[parts.ModelMessage]) -> list[Json]:
+    return list(parts.ModelMessagesTypeAdapter.dump_python(list(messages), mode="json"))
+
+
+def _assistant_message(text: str) -> Json:
+    return {"kind": "response", "parts": [{"part_kind": "text", "content": text}]}
+
+
+def _without_text(response: Json) -> Json | None:
+    kept = [part for part in response["parts"] if part["part_kind"] != "text"]
+    return response | {"parts": kept} if kept else None
+
+
+def _has_reasoning(response: Json) -> bool:
+    # Gemini's signatures are among the details of any part.
+    return any(
+        part["part_kind"] == "thinking" or "thought_signature" in (part.get("provider_details") or {})
+        for part in response["parts"]
+    )
+
+
+def _without_reasoning(response: Json) -> Json | None:
+    unsigned = {"id": None, "provider_name": None, "provider_details": None}
+    kept = [part | unsigned for part in response["parts"] if part["part_kind"] in ("text", "tool-call")]
+    return response | {"parts": kept} if kept else None
+
+
+def _from_client(message: ClientMessage) -> Json:
+    if message.role == "assistant":
+        return _assistant_message(message.text)
+    request = parts.ModelRequest([parts.UserPromptPart(message.text)])
+    attach_files(message.files, request)
+    return dump([request])[0]
+
+
+def answer_calls(messages: list[Json], results: Json) -> list[Json]:
+    """See `Format.answer`."""
+    calls: dict[str, Json] = {}
+    for part in (part for message in messages for part in message["parts"]):
+        if part["part_kind"] == "tool-call":
+            calls[part["tool_call_id"]] = part
+        else:
+            calls.pop(part.get("tool_call_id"), None)
+    # Reuse the last message's time, so that the prompt is stable and providers can cache it.
+    fields = {"part_kind": "tool-return", "timestamp": messages[-1]["timestamp"]} if calls else {}
+    answers = [
+        fields | {"tool_name": call["tool_name"], "tool_call_id": key, "content": results.get(key, OUTCOME_UNKNOWN)}
+        for key, call in calls.items()
+    ]
+    return [{"kind": "request", "parts": answers}] if answers else []
+
+
+def _role(message: Json) -> Role:
+    if message["kind"] == "response":
+        return "assistant"
+    kinds = {part["part_kind"] for part in message["parts"]}
+    if kinds & {"tool-return", "retry-prompt"}:
+        return "tool"
+    return "user" if "user-prompt" in kinds else "system"
+
+
+def _edit_content(message: Json, edit: Callable[[Any], Any]) -> Json:
+    def edited(part: Json) -> Json:
+        # The result of a tool with a `tool_kind` has a fixed shape.
+        is_free = part["part_kind"] in ("user-prompt", "tool-return") and not part.get("tool_kind")
+        return part | {"content": edit(part["content"])} if is_free else part
+
+    return message | {"parts": [*map(edited, message["parts"])]}
+
+
+DIALECT = Dialect[Json](
+    user_message=lambda text: {"kind": "request", "parts": [{"part_kind": "user-prompt", "content": text}]},
+    assistant_message=_assistant_message,
+    from_client=_from_client,
+    role=_role,
+    contents=lambda message: [part.get("content") or part.get("args") for part in message["parts"]],
+    edit_content=_edit_content,
+    without_text=_without_text,
+    has_reasoning=_has_reasoning,
+    without_reasoning=_without_reasoning,
+)
+
+
+def stable_digest(value: object) -> str:
+    def strip(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: strip(each) for key, each in value.items() if key not in _VOLATILE_FIELDS}
+        return list(map(strip, value)) if isinstance(value, list) else value
+
+    return digest(strip(to_jsonable_python(value, bytes_mode="base64", fallback=lambda each: type(each).__name__)))

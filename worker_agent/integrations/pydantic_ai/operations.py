@@ -1,0 +1,187 @@
+"""Run Pydantic AI's durable operations as steps, and end its waits by signals."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from copy import copy
+from datetime import timedelta
+from typing import Any, cast
+
+from pydantic import JsonValue, TypeAdapter
+from pydantic_ai import RunContext, RunUsage, ToolFailed
+from pydantic_ai import durable_exec as durable
+from pydantic_ai.external_events import ExternalEventError, ExternalEventWaiter
+
+from coordinator.features.tasks.waits import WAIT_S_MAX
+from worker_agent.errors import OutcomeUnknown, StepTimeout
+from worker_agent.integrations.common import steps
+from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json, TurnLog
+from worker_agent.integrations.common.transcript import FAILED, ToolCallTracker
+from worker_agent.integrations.pydantic_ai.history import turn_of
+from worker_agent.integrations.pydantic_ai.messages import stable_digest
+from worker_agent.integrations.pydantic_ai.reply import current_reply
+from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.context import current_context
+from worker_agent.sdk.steps import Step
+
+REMEDY = "durable=False, sequential=True"
+_USAGE = TypeAdapter(RunUsage)
+
+run_token = ContextVar("run_token", default="")
+"""Identifies the innermost run; see `steps.draw_token`."""
+
+
+def step_options(tool: Any) -> Json:
+    """Return the step options of a tool or its definition."""
+    definition = getattr(tool, "tool_def", tool)
+    metadata = getattr(definition, "metadata", None) or {}
+    return dict(metadata.get("step", {}))
+
+
+class Steps(durable.JournalCallableOperationBackend[dict[str, Any]]):
+    """Runs each of Pydantic AI's durable operations as a step."""
+
+    def __init__(self, agent_name: str, default_model_id: str | None, records_events: bool) -> None:
+        config = durable.RoleBasedOperationConfig[dict[str, Any]](model={}, event={}, capability={}, tool={})
+        super().__init__(agent_name=agent_name, default_model_id=default_model_id, config=config)
+        self._records_events = records_events
+
+    def execution_attempt(self) -> int:
+        return current_context().attempt
+
+    async def execute(
+        self,
+        *,
+        operation_id: durable.DurableOperationId,
+        name: str,
+        body: Callable[[], Awaitable[object]],
+        cache_key: tuple[object, ...],
+        config: dict[str, Any],
+    ) -> object:
+        if isinstance(operation_id, durable.EventStreamHandlerId) and not self._records_events:
+            return await body()  # The model's text arrives in the model's step, so `emit_text` ignores these.
+        model_id = getattr(operation_id, "model_id", None)
+        if model_id:  # The name identifies the step, and a deployment may choose another model.
+            name = name.removesuffix(f".{model_id}")
+        run = next((each for each in cache_key if isinstance(each, RunContext)), None)
+        place = _place(operation_id, run, cache_key)
+        has_run = False
+
+        async def call() -> object:
+            nonlocal has_run
+            has_run = True
+            return await body()
+
+        try:
+            if run and isinstance(operation_id, durable.ToolsetCallToolId):
+                options = {key: each for key, each in step_options(cache_key[-1]).items() if key != "workspace"}
+                return await _run_tool(
+                    Step(name, **options), call, place=place, run=run, turn=turn_of(run), transcript=current_reply.get()
+                )
+            if run and isinstance(operation_id, durable.ToolsetValidateToolArgumentsId):
+                return await _run_tool(name, call, place=place, run=run, turn=None, transcript=None)
+            has_effect = isinstance(operation_id, durable.CapabilityOperationId | durable.EventStreamHandlerId)
+            request = _request_digest(cache_key) if isinstance(operation_id, durable.ModelRequestId) else ""
+            return await steps.run_step(
+                current_context(), name, call, place=place, role="tool" if has_effect else "model", request=request
+            )
+        finally:
+            durable.record_durable_unit(executed=has_run)
+
+
+async def _run_tool(
+    name: str | Step,
+    body: Callable[[], Awaitable[object]],
+    *,
+    place: object,
+    run: RunContext[Any],
+    turn: TurnLog | None,
+    transcript: ToolCallTracker | None,
+) -> object:
+    """Run a tool's step. It also records what a delegate adds to the run's usage."""
+    usage = run.usage
+
+    async def call() -> object:
+        start = copy(usage)
+        run.usage = copy(usage)  # Parallel tools must not count each other's usage.
+        try:
+            result = await body()
+            used = None if run.usage == start else _USAGE.dump_python(run.usage - start, mode="json")
+            return [result, used]
+        finally:
+            run.usage = usage
+
+    def results(recorded: Any) -> Json:
+        result, _ = recorded
+        match result:
+            case {"kind": kind, "result": {"return_value": content, "metadata": _}} if kind != "tool_content_result":
+                return {str(run.tool_call_id): content}
+            case {"result": content} | {"message": content}:
+                return {str(run.tool_call_id): content}
+        return {}
+
+    def shown(recorded: Any) -> Json:
+        result, _ = recorded
+        return results(recorded) if "result" in result else dict.fromkeys(results(recorded), FAILED)
+
+    shared = steps.Shared(run.deps, "deps", REMEDY)
+    try:
+        result, used = await steps.run_tool(
+            current_context(),
+            name,
+            call,
+            place=place,
+            shared=shared,
+            turn=turn,
+            results=results,
+            transcript=transcript,
+            shown=shown,
+        )
+    except (OutcomeUnknown, StepTimeout) as error:
+        raise ToolFailed(OUTCOME_UNKNOWN) from error
+    if used:
+        usage.incr(_USAGE.validate_python(used))
+    return result
+
+
+def _place(operation: durable.DurableOperationId, run: RunContext[Any] | None, inputs: tuple[object, ...]) -> object:
+    """Return an operation's position in its run, as its step identity. Its inputs often contain the current time."""
+    place = [run_token.get(), *((run.run_step, run.tool_call_id, run.tool_name) if run else ())]
+    if isinstance(operation, durable.CapabilityOperationId):
+        place.append(stable_digest(inputs[1]))
+    return place
+
+
+def _request_digest(inputs: tuple[object, ...]) -> str:
+    """Return a digest of what a model request says: its instructions, messages and tools."""
+    _model_id, messages, _settings, parameters, *_ = cast(tuple[Any, ...], inputs)
+    # `stable_digest` leaves out the fields with the instructions.
+    instructions = [each.content for each in parameters.instruction_parts or ()]
+    return stable_digest([instructions, messages, parameters])
+
+
+class Signals(ExternalEventWaiter):
+    """Ends Pydantic AI's waits for external events by signals. A resume token is "TASK_ID/SIGNAL"."""
+
+    async def wait(
+        self,
+        name: str,
+        *,
+        ask: Callable[[str], Awaitable[JsonValue]],
+        timeout: timedelta | None,  # noqa: ASYNC109
+    ) -> JsonValue:
+        ctx = current_context()
+        missing = object()
+        token = await steps.draw_token(ctx, "external event", [run_token.get(), name])
+        signal = f"event-{token.value[:16]}"
+        answer: JsonValue = await steps.run_step(
+            ctx, "ask for external event", lambda: ask(f"{ctx.task_id}/{signal}"), place=signal, role="tool"
+        )
+        if answer is None:
+            timeout_s = WAIT_S_MAX if timeout is None else timeout.total_seconds()
+            with Adapter(ctx).acting_for_handler(), steps.idle(ctx):
+                answer = await ctx.wait_for(signal, timeout_s=timeout_s, default=missing)
+            if answer is missing:
+                raise ExternalEventError(f"timed out after {timeout_s:g} s waiting for {name!r}")
+        return answer

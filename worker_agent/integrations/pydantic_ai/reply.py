@@ -1,0 +1,120 @@
+"""Show a run in the task's thread, and stream its text to the caller."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic_ai import RunContext
+from pydantic_ai import messages as parts
+from pydantic_ai.models import ModelRequestContext
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.wrapper import WrapperModel
+
+from worker_agent.integrations.common.history import Json
+from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.integrations.pydantic_ai.history import turn_of
+from worker_agent.runtime.metering.attribution import current_owner
+from worker_agent.sdk.adapter import Adapter, ToolCall
+from worker_agent.sdk.context import current_context
+
+
+@dataclass
+class Reply(ToolCallTracker):
+    """The part of a thread that one run produces."""
+
+    files: Sequence[Json] = ()
+    """The attachments, until the first model request."""
+    is_speaking: bool = False
+    """Whether a model request is running whose text is emitted."""
+    has_draft: bool = False
+    """Whether the text of the last model request was emitted."""
+
+
+current_reply: ContextVar[Reply | None] = ContextVar("transcript", default=None)
+"""Set if the innermost run produces a thread's reply."""
+
+
+async def show_response(transcript: Reply, run: RunContext[Any], response: parts.ModelResponse) -> None:
+    """Add a model's response to the thread. A call of an output tool is the run's result, and is left out."""
+    known = run.tool_manager.tools if run.tool_manager else None
+    output_tools = {name for name, tool in (known or {}).items() if tool.tool_def.kind == "output"}
+    calls = [
+        ToolCall(each.tool_call_id, each.tool_name, each.args_as_json_str())
+        for each in response.tool_calls
+        if each.tool_name not in output_tools
+    ]
+    if calls or transcript.has_draft:
+        await transcript.add_message(calls)
+
+
+async def add_thread_input(transcript: Reply, run: RunContext[Any], request: parts.ModelRequest) -> None:
+    """Put what the agent has said unprompted before the run's first request, and fetch the attachments."""
+    said, transcript.files = await transcript.adapter.thread_input(takes_documents=True)
+    if not said or not turn_of(run):
+        return
+    *system, prompt = request.parts
+    if system:  # The system prompt must stay first.
+        run.messages.append(parts.ModelRequest(system, run_id=run.run_id))
+    for role, text in said:
+        if role == "user":
+            run.messages.append(parts.ModelRequest([parts.UserPromptPart(text)], run_id=run.run_id))
+        else:
+            run.messages.append(parts.ModelResponse([parts.TextPart(text)], run_id=run.run_id))
+    request.parts = [prompt]
+
+
+def think_little(request: ModelRequestContext) -> None:
+    """Keep a caller from waiting in silence, unless the application has set `thinking` itself."""
+    model = request.model
+    while isinstance(model, WrapperModel | FallbackModel):  # The second has no profile of its own.
+        model = model.wrapped if isinstance(model, WrapperModel) else model.models[0]
+    profile = model.profile
+    settings = request.model_settings or {}
+    if "thinking" in settings:
+        return
+    if profile.get("thinking_always_enabled"):
+        request.model_settings = {**settings, "thinking": "low"}
+    elif profile.get("thinking_enabled_by_default"):
+        request.model_settings = {**settings, "thinking": False}
+
+
+async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStreamEvent]) -> None:
+    """Stream the model's text to the task's caller. Pass this as the `event_stream_handler` of `Durability`.
+
+    Args:
+        _run: Passed by Pydantic AI, and not used.
+        events: The events of one model call.
+    """
+    await _emit(events)
+
+
+async def _emit(events: AsyncIterable[parts.AgentStreamEvent]) -> None:
+    """Read all events, and emit their text unless the run is outside a task, or is not the one that a thread shows."""
+    transcript = current_reply.get()
+    adapter = Adapter(current_context()) if current_owner.get().context else None
+    if adapter and adapter.ctx.thread and not (transcript and transcript.is_speaking):
+        adapter = None
+    async for event in events:
+        match event:
+            case (
+                parts.PartStartEvent(part=parts.TextPart(content=text))
+                | parts.PartDeltaEvent(delta=parts.TextPartDelta(content_delta=text))
+            ) if adapter:
+                await adapter.emit_reply(text)
+            case (
+                parts.PartStartEvent(part=parts.ThinkingPart(content=reasoning))
+                | parts.PartDeltaEvent(delta=parts.ThinkingPartDelta(content_delta=reasoning))
+            ) if adapter:
+                await adapter.emit_reply("", reasoning or "")
+
+
+class Streaming(WrapperModel):
+    """Emits a reply as it arrives, for a run that does not stream."""
+
+    async def request(self, *args: Any, **kwargs: Any) -> parts.ModelResponse:
+        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+            await _emit(stream)
+        return stream.get()

@@ -1,0 +1,59 @@
+"""Read the content of a message as text, in the format of any provider. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+ATTACHMENT_TYPES = ("image_url", "input_audio", "file", "input_image", "input_file", "image", "document")
+
+
+class CallPart(NamedTuple):
+    """A tool call in a message."""
+
+    name: str
+    arguments: str
+    """JSON, unless the model has made a mistake."""
+
+
+def message_text(message: Mapping[str, Any]) -> str:
+    """Return the content and the tool calls of a message as lines."""
+    return "\n".join(map(part_text, content_parts(message)))
+
+
+def content_parts(message: Mapping[str, Any]) -> list[object]:
+    """Return the texts, files, tool calls and results of a message, without the empty ones."""
+    parts: list[object] = []
+    for name in ("content", "tool_calls"):
+        value = message.get(name)
+        parts += value if isinstance(value, list) else [value]
+    return [part for part in parts if part]
+
+
+def tool_call_of(part: object) -> CallPart | None:
+    """Return a part as a tool call, if it is one."""
+    match part:
+        case {"function": {"name": name, "arguments": arguments}}:
+            return CallPart(str(name), str(arguments))
+        case {"type": "function_call" | "tool_use", "name": name, **rest}:
+            arguments = rest.get("arguments") or json.dumps(rest.get("input"), ensure_ascii=False)
+            return CallPart(str(name), str(arguments))
+        case {"functionCall": {"name": name, **rest}}:
+            return CallPart(str(name), json.dumps(rest.get("args", {}), ensure_ascii=False))
+    return None
+
+
+def part_text(part: object) -> str:
+    """Return one part as text. A file is only named."""
+    match part:
+        case str(text) | {"text": str(text)}:
+            return text
+        case {"type": "tool_result", "content": result} | {"type": "function_call_output", "output": result}:
+            return message_text({"content": result})
+        case {"functionResponse": {"response": {"return_value": str(text)}}}:
+            return text
+        case {"type": kind} if kind in ATTACHMENT_TYPES:
+            return f"[{kind}]"
+    call = tool_call_of(part)
+    return f"{call.name}({call.arguments})" if call else json.dumps(part, ensure_ascii=False)

@@ -1,0 +1,118 @@
+"""Decide how many tasks an instance runs at once.
+
+A turn that waits for a model costs almost nothing, so a pool has hundreds of slots unless its app says otherwise. Such
+a pool is *elastic*. Its slots protect nothing, so what is scarce has a bound of its own:
+
+    memory      permits, which grow in steps while there is room; slots are withdrawn while the machine is nearly full
+    threads     permits for plain handlers
+    sandboxes   permits, by the machine's memory; residents.py has the rule for residents
+    CPU         growth.py starts more processes
+    isolation   processes, by the machine's memory
+"""
+
+from __future__ import annotations
+
+import logging
+
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.features.tasks.model import DEFAULT_SLOTS
+from worker_agent.handler.commands import PoolNeeds
+from worker_agent.tasks.executor.permits import Permits
+
+ELASTIC_SLOTS = 500
+SLOT_BYTES = 4 << 20
+"""A machine with less than 2 GiB has fewer slots."""
+SHORT_SHARE = 0.1
+RECOVERED_SHARE = 0.15
+"""Memory is short once less than the first share of it is available, and until the second is."""
+MEMORY_INTERVAL_S = 0.5
+"""How often memory is measured while there are attempts."""
+UNMEASURED_TASK_BYTES = 64 << 20
+"""What a task is assumed to need until it has run for a whole interval. With 4 GiB to spare, the number of running
+tasks thus grows by up to 128 a second, which is about as many turns as one core can start."""
+PLAIN_HANDLERS_MAX = 64
+"""Threads that compute take turns of 5 ms, so each of them delays the event loop of their process by that much."""
+SANDBOX_BYTES = 256 << 20
+"""The machine's memory for each sandbox. That is a typical use, and far below a sandbox's limit."""
+ISOLATED_BYTES = 512 << 20
+"""The machine's memory for each isolated process that is working."""
+ISOLATED_MIN = 4
+ISOLATED_MAX = 16
+"""Enough to find the cause of a crash among 500 tasks without making any of them wait."""
+
+_log = logging.getLogger(__name__)
+
+
+class Capacity:
+    """The bounds of one instance, on a machine or in a container with `memory_bytes`."""
+
+    def __init__(self, config: ClusterConfig, settings: WorkerSettings, memory_bytes: float) -> None:
+        self.memory = Permits(DEFAULT_SLOTS)
+        self.threads = Permits(PLAIN_HANDLERS_MAX)
+        self.sandboxes = Permits(max(DEFAULT_SLOTS, int(memory_bytes // SANDBOX_BYTES)))
+        self.isolated_max = min(max(ISOLATED_MIN, int(memory_bytes // ISOLATED_BYTES)), ISOLATED_MAX)
+        self.elastic_pools: set[str] = set()
+        self.plain_tasks: set[str] = set()
+        """The tasks that need one of `threads`."""
+        self.available_bytes = memory_bytes
+        """How much more memory the instance can use."""
+        self._memory_bytes = memory_bytes
+        self._pools: dict[str, PoolNeeds] = {}
+        self._scaling = config.scaling
+        self._settings = settings
+        self._elastic_slots = min(ELASTIC_SLOTS, int(memory_bytes // SLOT_BYTES))
+        self._is_memory_short = False
+        self._running_before = 0
+        """The holders of `memory` that were running at the previous measurement."""
+
+    def slots(self, pool: str, needs: PoolNeeds) -> int:
+        """Return the slots that this instance registers for a pool."""
+        if needs.is_sized:
+            return needs.slots
+        if self._settings.slots:
+            return max(self._settings.slots, needs.batch_slots)
+        # An autoscaled pool gets more instances when its slots are busy, so they must fill before the instance does.
+        if self._settings.stateless or self._scaling.pool(pool):
+            return needs.slots
+        return max(self._elastic_slots, needs.slots)
+
+    def adopt(self, pools: dict[str, PoolNeeds]) -> None:
+        """Take the pools of the version that gets new attempts."""
+        self._pools = pools
+        self.elastic_pools = {name for name, needs in pools.items() if self.slots(name, needs) > needs.slots}
+        self.plain_tasks = {task for name in self.elastic_pools for task in pools[name].plain_tasks}
+
+    def note_memory(self, *, own_bytes: float, host_available_bytes: float, process_bytes: float = 0) -> None:
+        """Take what the worker's processes use, what the machine has left, and the size of the largest shared process.
+
+        A container runs out of memory at its limit or with its host. But a tenth of a large host may be plenty for it.
+        """
+        self.available_bytes = max(0, min(self._memory_bytes - own_bytes, host_available_bytes))
+        needed_share = RECOVERED_SHARE if self._is_memory_short else SHORT_SHARE
+        is_short = self.available_bytes < needed_share * self._memory_bytes
+        if is_short and not self._is_memory_short and self.elastic_pools:
+            available_mb = self.available_bytes / (1 << 20)
+            _log.warning("only %.0f MiB of memory is available; pools have fewer slots meanwhile", available_mb)
+        self._is_memory_short = is_short
+
+        machine_room_bytes = self.available_bytes - SHORT_SHARE * self._memory_bytes
+        process_room_bytes = self._settings.handler_memory_bytes_max - process_bytes
+        self._resize_memory_permits(min(machine_room_bytes, process_room_bytes))
+
+    def _resize_memory_permits(self, room_bytes: float) -> None:
+        """Allow as many tasks as the measurement covers, and as many more as are sure to fit."""
+        measured = min(self._running_before, self.memory.count_running())
+        fitting = int(room_bytes // UNMEASURED_TASK_BYTES)
+        # As in `offered_slots`, a batch must be able to fill.
+        tasks_min = max((self._pools[pool].slots for pool in self.elastic_pools), default=DEFAULT_SLOTS)
+        if room_bytes < 0:  # Tasks that end are not replaced.
+            self.memory.resize(base=0, extra=tasks_min)
+        else:
+            self.memory.resize(base=measured, extra=max(fitting, tasks_min - measured))
+        self._running_before = self.memory.count_running()
+
+    def offered_slots(self, pool: str, registered: int) -> int:
+        """Return how many of a pool's slots may be used now."""
+        if self._is_memory_short and pool in self.elastic_pools:
+            return self._pools[pool].slots  # That is enough for its batches.
+        return registered

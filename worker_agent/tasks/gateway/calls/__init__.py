@@ -1,0 +1,1 @@
+"""Phone calls: the WebSocket between Twilio's ConversationRelay and a thread."""

@@ -1,0 +1,37 @@
+"""Store what an agent's browser keeps for a user. Pure.
+
+The row is a secret under a name that no user can choose, so it is encrypted, erased and left out of exports like the
+others. worker_agent/runtime/browser/profile.py has its content.
+"""
+
+from __future__ import annotations
+
+from coordinator.api.v1.dispatch_pb2 import BrowserProfileRow, BrowserProfileWrite
+from coordinator.common.model.errors import PayloadTooLarge, Refused, VersionConflict
+from coordinator.common.model.keys import check_user_id
+from coordinator.features.secrets.model import BROWSER_PROFILE_BYTES_MAX
+from worker_agent.tasks.owner.secrets import RESERVED, Secrets
+from worker_agent.tasks.owner.store.home import Home
+
+_NAME = f"{RESERVED}browser"
+
+
+def read(secrets: Secrets, home: Home) -> BrowserProfileRow:
+    """Return the row. It is empty if none is stored, or if it comes from another cluster."""
+    try:
+        return BrowserProfileRow.FromString(secrets.load(home, _NAME))
+    except Refused:  # It cannot be decrypted. The user signs in again, which replaces it.
+        return BrowserProfileRow()
+
+
+def write(secrets: Secrets, home: Home, change: BrowserProfileWrite) -> None:
+    """Replace the row. Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge."""
+    check_user_id(home.user)
+    revision = read(secrets, home).revision
+    if revision and revision == change.row.revision:
+        return
+    if revision != change.expected_revision:
+        raise VersionConflict("the browser profile has changed; read it again")
+    if len(change.row.content) > BROWSER_PROFILE_BYTES_MAX:
+        raise PayloadTooLarge(f"the browser profile exceeds {BROWSER_PROFILE_BYTES_MAX} bytes")
+    secrets.store(home, _NAME, change.row.SerializeToString())

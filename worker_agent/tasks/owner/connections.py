@@ -1,0 +1,103 @@
+"""Store a user's connections, and accept the browser that a service sends back. Pure.
+
+Each connection is one ConnectionRow. It is a secret under a name that no user can choose, so it is encrypted, erased
+and left out of exports like the others. See worker_agent/connections/README.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+
+from coordinator.api.v1.connection_pb2 import ConnectionLink, ConnectionRow, ConnectionWrite, OAuthGrant
+from coordinator.api.v1.task_pb2 import ReceiveAuthorizationRequest, ReceiveAuthorizationResponse, Task
+from coordinator.common.model import Clock
+from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused, VersionConflict
+from coordinator.common.model.keys import check_user_id
+from coordinator.features.connections.model import ROW_BYTES_MAX, STATE_TTL_S, check_name
+from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.features.threads.codes import new_code
+from worker_agent.tasks.owner.secrets import RESERVED, Secrets
+from worker_agent.tasks.owner.store.home import Home
+
+CONNECTIONS_MAX = 100
+_PREFIX = f"{RESERVED}connection/"
+
+
+class Connections:
+    """The connections of one shard's users. Methods that take a name raise like those of `Secrets`."""
+
+    def __init__(self, clock: Clock, stored: Secrets) -> None:
+        self._clock = clock
+        self._secrets = stored
+
+    def read(self, home: Home, name: str) -> ConnectionRow:
+        """Return a connection's row. It is empty if none is stored, or if it comes from another cluster."""
+        try:
+            return ConnectionRow.FromString(self._secrets.load(home, _PREFIX + check_name(name)))
+        except Refused:  # It cannot be decrypted. Connecting again replaces it.
+            return ConnectionRow()
+
+    def write(self, home: Home, change: ConnectionWrite) -> None:
+        """Replace a row. Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge."""
+        check_user_id(home.user)
+        revision = self.read(home, change.name).revision
+        if revision and revision == change.row.revision:
+            return
+        if revision != change.expected_revision:
+            raise VersionConflict(f"connection {change.name!r} has changed; read it again")
+        if change.row.ByteSize() > ROW_BYTES_MAX:
+            raise PayloadTooLarge(f"the tokens of connection {change.name!r} exceed {ROW_BYTES_MAX} bytes")
+        if not revision and len(self._names(home)) == CONNECTIONS_MAX:
+            raise InvalidRequest(f"user {home.user[:100]!r} already has {CONNECTIONS_MAX} connections; disconnect one")
+        self._store(home, change.name, change.row)
+
+    def delete(self, home: Home, name: str) -> OAuthGrant:
+        """Delete a connection with its links, and return the grant that is left to revoke, which may be empty."""
+        grant = self.read(home, name).grant
+        self._store(home, name, ConnectionRow())
+        return grant
+
+    def grants(self, home: Home) -> list[OAuthGrant]:
+        """Return a user's grants, ordered by name. A user who is being erased has none."""
+        if home.generation.is_erasing:
+            return []
+        rows = [self.read(home, name) for name in self._names(home)]
+        return [row.grant for row in rows if row.HasField("grant")]
+
+    def receive(self, home: Home, turn: Task, request: ReceiveAuthorizationRequest) -> ReceiveAuthorizationResponse:
+        """Store what a browser has brought back for a turn's link, and return the code to show it.
+
+        Only that browser knows the authorization code, so only it can repeat the request, as a reload does.
+
+        Raises:
+            Refused: The state is wrong, used or too old, or its turn no longer waits.
+        """
+        row = self.read(home, request.name)
+        link = next((each for each in row.links if _is_equal(each.state, request.state)), None)
+        if link is None or not self._accepts(link, turn, request):
+            raise Refused(RefusalReason.PRECONDITION, "the link is unknown, used or expired; ask for another")
+        if not link.HasField("response"):
+            link.response.CopyFrom(request.response)
+            link.confirmation_code = new_code()
+            row.revision = secrets.token_hex(8)
+            self._store(home, request.name, row)
+        return ReceiveAuthorizationResponse(user=home.user, link_id=link.id, confirmation_code=link.confirmation_code)
+
+    def _accepts(self, link: ConnectionLink, turn: Task, request: ReceiveAuthorizationRequest) -> bool:
+        if turn.state in FINAL_STATES or turn.cancel_requested:
+            return False
+        if link.HasField("response"):
+            return _is_equal(link.response.code, request.response.code)
+        return self._clock.wall_ms() <= link.created_unix_ms + 1000 * STATE_TTL_S
+
+    def _names(self, home: Home) -> list[str]:
+        return self._secrets.names(home, _PREFIX, CONNECTIONS_MAX)
+
+    def _store(self, home: Home, name: str, row: ConnectionRow) -> None:
+        is_empty = not row.HasField("grant") and not row.links
+        self._secrets.store(home, _PREFIX + name, None if is_empty else row.SerializeToString())
+
+
+def _is_equal(stored: str, given: str) -> bool:
+    return hmac.compare_digest(stored.encode(), given.encode())
